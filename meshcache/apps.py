@@ -13,8 +13,12 @@ from django.core import checks
 from meshcache.integrations.django_checks import (
     check_migrating_aliases,
     check_session_backups,
+    check_unread_settings,
+    log_unread_settings,
 )
-from meshcache.integrations.django_options import open_reserving_caches
+from meshcache.integrations.django_options import (
+    open_reserving_caches,
+)
 from meshcache.runtime.default import start_with_worker
 
 
@@ -27,5 +31,7 @@ class MeshCacheConfig(AppConfig):
         """Declare the caches to the host, and register the system checks."""
         checks.register(check_session_backups, checks.Tags.caches)
         checks.register(check_migrating_aliases, checks.Tags.caches)
+        checks.register(check_unread_settings, checks.Tags.caches)
+        log_unread_settings()
         open_reserving_caches(settings.CACHES)
         start_with_worker()

@@ -7,12 +7,14 @@ and that TTLs are exact. A failed write is logged and does not fail the request.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from pickle import PicklingError
 from types import TracebackType
 from typing import Any, Final, final
 
 from meshcache.cache import Cache
+from meshcache.clock import monotonic
 from meshcache.errors import (
     NodeClosed,
     PeerUnavailable,
@@ -21,12 +23,21 @@ from meshcache.errors import (
 )
 from meshcache.integrations.stage_marks import check_stage
 from meshcache.logs import Logger
+from meshcache.memoized.notices import check_near_ttl
+from meshcache.operations.reads import classify
+from meshcache.operations.region import Region
+from meshcache.operations.remote.reads import read_one
+from meshcache.operations.steps import Steps
+from meshcache.operations.timing import Subject
+from meshcache.results import ReadResult, Tier
+from meshcache.runtime.runtime import Runtime
 
 __all__ = [
     "SuppressWriteErrors",
     "astore",
     "astore_many",
     "create_cache",
+    "read_back",
     "store",
     "store_many",
     "suppress_write_errors",
@@ -47,8 +58,13 @@ _FRAMEWORK_DEFAULTS: Final[Mapping[str, Any]] = {
 def create_cache(name: str, options: Mapping[str, Any]) -> Cache:
     """Return a cache with the frameworks' defaults, overridden by *options*."""
     cache = Cache(name, **{**_FRAMEWORK_DEFAULTS, **options})
-    cache.region.check = check_stage
+    cache.region.check = _check_region
     return cache
+
+
+def _check_region(region: Region, runtime: Runtime) -> None:
+    check_near_ttl(region, runtime)
+    check_stage(region, runtime)
 
 
 @final
@@ -127,3 +143,35 @@ async def astore_many(cache: Cache, values: Mapping[str, Any], ttl: Any) -> list
             stored = {k: await astore(cache, k, v, ttl) for k, v in values.items()}
             return [key for key, done in stored.items() if not done]
     return list(values)
+
+
+def read_back(
+    region: Region, runtime: Runtime | None, key: str, loaded: object
+) -> Steps[Any]:
+    """Return the value of a key that has just been *loaded*, else a copy of that.
+
+    This counts as no further read, and does not wait for a host that is silent.
+    """
+    if runtime is not None:
+        got = yield from _read_at_owner(region, runtime, key)
+        cached = classify(region, runtime, key, got) if got else None
+        if cached is not None and cached.fresh and cached.failure is None:
+            return cached.value
+    with suppress(SerializationError):  # The load has logged that.
+        return region.codec.decode(region.codec.encode(loaded))
+    return loaded
+
+
+def _read_at_owner(
+    region: Region, runtime: Runtime, key: str
+) -> Steps[ReadResult | None]:
+    (full, hashed), store = region.locate_key(runtime, key), runtime.store
+    if not store.holds(hashed):
+        yield Subject("read", region.name, (hashed,))
+        read = read_one(runtime, full, hashed, ask_owner=True, outage_timeout=0)
+        return (yield from read) or None
+    now = monotonic()
+    entry = store.get(full, hashed, now) if now < store.shared.trusted_until else None
+    if entry is None:
+        return None
+    return ReadResult(entry.value, entry.expires, entry.version, Tier.HOST, None)

@@ -28,6 +28,7 @@ from meshcache.integrations.flask_settings import (
     find_config,
     read_key_prefix,
 )
+from meshcache.integrations.framework_settings import log_unread
 from meshcache.integrations.keys import shorten_key
 from meshcache.integrations.redis_settings import drop_redis_options
 from meshcache.operations.ttl import MAX_TTL
@@ -80,6 +81,7 @@ class MeshCache(BaseCache):
             frame = inspect.currentframe()
             config = find_config(frame.f_back if frame else None)
             del frame  # It would refer to itself.
+        log_unread(config, "Flask")
         super().__init__(_to_seconds(default_timeout or 0))
         self.ignore_delete_many_errors = ignore_delete_many_errors
         prefix = read_key_prefix(config)

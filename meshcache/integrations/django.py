@@ -27,16 +27,24 @@ from meshcache.errors import KeyMissing, LoadError, PeerUnavailable, Serializati
 from meshcache.integrations.backends import (
     astore,
     astore_many,
+    read_back,
     store,
     store_many,
     suppress_write_errors,
 )
+from meshcache.integrations.django_checks import log_unread_settings
 from meshcache.integrations.django_lock import RedisStyleLock
-from meshcache.integrations.django_options import open_caches, open_reserving_caches
+from meshcache.integrations.django_options import (
+    open_caches,
+    open_reserving_caches,
+    warn_about_misplaced,
+)
 from meshcache.integrations.django_orm import depends_on
 from meshcache.integrations.keys import delete_keys, escape_glob, find_keys, shorten_key
+from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.redaction import redact_key
+from meshcache.runtime.runtime import Runtime
 
 __all__ = ["MeshCache", "depends_on"]
 
@@ -62,7 +70,9 @@ class MeshCache(BaseCache):
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
         self._cache, self._direct = open_caches(location, params.get("OPTIONS", {}))
+        warn_about_misplaced(tuple(map(str, params)))
         if settings.configured:
+            log_unread_settings()
             open_reserving_caches(settings.CACHES)
         self._session_failures = 0
         self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
@@ -134,6 +144,8 @@ class MeshCache(BaseCache):
     ) -> Any:
         """Return the value of *key*, storing *default* on a miss.
 
+        As on Redis, the result is a copy, and a value that was stored meanwhile wins.
+
         Args:
             key: the cache key.
             default: a value or a callable. One caller in the cluster runs the callable,
@@ -142,15 +154,22 @@ class MeshCache(BaseCache):
             version: the key's version.
         """
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
-        load = default if callable(default) else lambda: default
+        has_loaded = False
+
+        def load() -> Any:
+            nonlocal has_loaded
+            has_loaded = True
+            return default() if callable(default) else default
+
         try:
-            return self._cache.get_or_load(full, load, ttl=ttl)
+            value = self._cache.get_or_load(full, load, ttl=ttl)
         except SerializationError as error:
             raise PicklingError(str(error)) from error
         except LoadError:
             # Another caller's load failed or timed out. Run the loader here, so that
             # this caller gets its own result or exception.
-            return load()
+            value = load()
+        return run(*self._read_back(full, value)) if has_loaded else value
 
     async def aget_or_set(
         self,
@@ -164,18 +183,26 @@ class MeshCache(BaseCache):
         *default* may also be a coroutine function. See `get_or_set`.
         """
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
+        has_loaded = False
 
         async def load() -> Any:
+            nonlocal has_loaded
+            has_loaded = True
             # Run on the loop, as Django does: connections belong to one thread.
             value = default() if callable(default) else default
             return await value if inspect.isawaitable(value) else value
 
         try:
-            return await self._cache.aget_or_load(full, load, ttl=ttl)
+            value = await self._cache.aget_or_load(full, load, ttl=ttl)
         except SerializationError as error:
             raise PicklingError(str(error)) from error
         except LoadError:
-            return await load()
+            value = await load()
+        return await arun(*self._read_back(full, value)) if has_loaded else value
+
+    def _read_back(self, key: str, loaded: Any) -> tuple[Runtime | None, Steps[Any]]:
+        runtime = self._cache.region.bind()
+        return runtime, read_back(self._cache.region, runtime, key, loaded)
 
     # --- writing -----------------------------------------------------------------
 

@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 from django.conf import settings
 from django.core import checks
 
 from meshcache.errors import ConfigError
 from meshcache.integrations.django_options import list_unrepeated
+from meshcache.integrations.framework_settings import (
+    UNREAD_ADVICE,
+    describe_unread,
+    log_unread,
+)
 from meshcache.runtime.default import find_config
 
-__all__ = ["check_migrating_aliases", "check_session_backups"]
+__all__ = [
+    "check_migrating_aliases",
+    "check_session_backups",
+    "check_unread_settings",
+    "log_unread_settings",
+]
 
 _CACHE_SESSIONS = "django.contrib.sessions.backends.cache"
 
@@ -51,3 +63,24 @@ def check_migrating_aliases(**_: object) -> list[checks.CheckMessage]:
         and isinstance(alias.get("REDIS"), dict)
         and (names := list_unrepeated(alias))
     ]
+
+
+def check_unread_settings(**_: object) -> list[checks.CheckMessage]:
+    """Warn of settings that are named like the variables, and that the node lacks."""
+    options = (alias.get("OPTIONS") or {} for alias in settings.CACHES.values())
+    if any("node" in each for each in options):  # It is checked when it starts.
+        return []
+    if not (problem := describe_unread(_read_our_settings(), "Django")):
+        return []
+    hint = f"{UNREAD_ADVICE} If only your server does that, silence this check."
+    return [checks.Warning(problem, hint=hint, id="meshcache.W003")]
+
+
+@cache  # Django creates a backend for each thread or request.
+def log_unread_settings() -> None:
+    """Have the node log those settings when it starts. Servers run no checks."""
+    log_unread(_read_our_settings(), "Django")
+
+
+def _read_our_settings() -> dict[str, object]:
+    return {n: getattr(settings, n) for n in dir(settings) if n.startswith("MESHCACHE")}

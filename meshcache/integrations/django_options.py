@@ -20,7 +20,7 @@ from meshcache.integrations.redis_settings import (
 )
 from meshcache.operations.options import Options
 
-__all__ = ["open_caches", "open_reserving_caches"]
+__all__ = ["open_caches", "open_reserving_caches", "warn_about_misplaced"]
 
 _DEFAULT_NAME: Final = "django"
 _MAX_CACHES: Final = 64
@@ -34,6 +34,7 @@ _BESIDE_BACKEND: Final = {
     **dict.fromkeys(["name", "location"], "LOCATION"),
     **{name: name.upper() for name in ("key_prefix", "key_function", "version")},
 }
+_NODE_SETTINGS: Final = (*Config.__dataclass_fields__, "preset")
 _SIMILARITY: Final = 0.85
 
 KEY_SETTINGS: Final = {
@@ -87,8 +88,7 @@ def _find_remedy(option: str) -> str | None:
     from difflib import get_close_matches  # noqa: PLC0415 - only warnings need it
 
     name = option.lower().removeprefix("meshcache_")
-    settings = [*Config.__dataclass_fields__, "preset"]
-    known = [*_ACCEPTED, *_BESIDE_BACKEND, *settings]
+    known = [*_ACCEPTED, *_BESIDE_BACKEND, *_NODE_SETTINGS]
     if option == "timeout":  # For Redis and Memcached clients, that of a socket.
         return "set MESHCACHE_REQUEST_TIMEOUT, or TIMEOUT beside BACKEND for expiry"
     if name not in known and not find_advice(option) and option not in _CULLING:
@@ -97,7 +97,25 @@ def _find_remedy(option: str) -> str | None:
         return f'write "{name}"'
     if name in _BESIDE_BACKEND:
         return f'set "{_BESIDE_BACKEND[name]}" beside "BACKEND"'
-    return advise_variable(name) if name in settings else None
+    return advise_variable(name) if name in _NODE_SETTINGS else None
+
+
+@lru_cache(maxsize=_MAX_CACHES)
+def warn_about_misplaced(names: tuple[str, ...]) -> None:
+    """Name the remedy for each key beside `BACKEND` that Django passes over."""
+    for given in names:
+        name = given.lower().removeprefix("meshcache_")
+        if given in {*KEY_SETTINGS, "LOCATION", "OPTIONS", "REDIS", "timeout"}:
+            continue
+        if name in _BESIDE_BACKEND:
+            remedy = f'write "{_BESIDE_BACKEND[name]}"'
+        elif name in _ACCEPTED:
+            remedy = f'write "{name}" in OPTIONS'
+        elif name in _NODE_SETTINGS:
+            remedy = advise_variable(name)
+        else:
+            continue
+        warn_once(f"{given} beside BACKEND in CACHES is ignored: {remedy}")
 
 
 def open_reserving_caches(aliases: Mapping[str, Mapping[str, Any]]) -> None:

@@ -19,6 +19,8 @@ from dogpile.cache.api import (
 )
 
 from meshcache.cache import Cache
+from meshcache.config import Keywords
+from meshcache.config.notices import log_notice
 from meshcache.errors import LockNotHeld
 from meshcache.integrations.backends import (
     create_cache,
@@ -26,11 +28,14 @@ from meshcache.integrations.backends import (
     store_many,
     suppress_write_errors,
 )
+from meshcache.integrations.redis_settings import advise_variable
 from meshcache.model import UNSET
 
 __all__ = ["Lease", "MeshCache"]
 
 LOCK_TIMEOUT: Final = 60.0
+
+_ARGUMENTS: Final = frozenset({"name", "ttl", "lock_timeout"})
 
 
 @final
@@ -45,6 +50,10 @@ class MeshCache(BytesBackend):
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
+        for name in sorted(arguments.keys() - _ARGUMENTS):
+            log_notice(
+                f"the dogpile argument {name} has no effect: {_advise_argument(name)}"
+            )
         options = {"codec": "bytes", "ttl": arguments.get("ttl")}
         self._cache = create_cache(arguments.get("name", "dogpile"), options)
         self._lock_timeout = arguments.get("lock_timeout", LOCK_TIMEOUT)
@@ -87,6 +96,14 @@ class MeshCache(BytesBackend):
         """Delete all *keys*."""
         with suppress_write_errors:
             self._cache.delete_many(keys)
+
+
+def _advise_argument(name: str) -> str:
+    if name in Keywords.__annotations__:
+        return advise_variable(name)
+    if "expir" in name:
+        return 'write "ttl", or pass expiration_time to configure() itself'
+    return "remove it; the backend takes name, ttl and lock_timeout"
 
 
 @final

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 
 import pytest
 
@@ -149,6 +150,73 @@ def list_django_settings(port):
     ]
 
 
+def call_either(cache, method, *args, **kwargs):
+    """Call a method of Django's cache API, whether it is async or not."""
+    result = getattr(cache, method)(*args, **kwargs)
+    return asyncio.run(result) if asyncio.iscoroutine(result) else result
+
+
+def list_copying_operations(key, timeout, version):
+    """Return operations that change the objects which they pass and receive."""
+
+    def get_or_set(cache, method, make_default):
+        own = {"items": []}
+        default = make_default(cache, own)
+        found = call_either(cache, method, key, default, **timeout, **version)
+        # Intended: if nothing is stored, Redis backends return the default itself.
+        if isinstance(found, dict) and cache.has_key(key, **version):
+            found.setdefault("items", []).append("changed")
+        return found, own, cache.get(key, **version)
+
+    def overtake(cache, own):
+        return lambda: (cache.set(key, "newer", **version), own)[1]
+
+    def write_and_read(cache, write, read):
+        own = [[1]]
+        arguments = ({key: own},) if "many" in write else (key, own)
+        call_either(cache, write, *arguments, **timeout, **version)
+        own[0].append("changed by the writer")
+        for _ in range(2):
+            many = "many" in read
+            found = call_either(cache, read, [key] if many else key, **version)
+            if isinstance(found := found.get(key) if many else found, list):
+                found[0].append("changed by a reader")
+        return found, own
+
+    defaults = {
+        "a value": lambda _, own: own,
+        "a function": lambda _, own: lambda: own,
+        "a function that is overtaken": overtake,
+    }
+    pairs = ("set", "aget"), ("aset_many", "get_many"), ("add", "get")
+    pairs += ("aset", "aget_many"), ("set_many", "get")
+    return {
+        f"{method} of {name}": partial(get_or_set, method=method, make_default=make)
+        for method in ("get_or_set", "aget_or_set")
+        for name, make in defaults.items()
+    } | {
+        f"{write} and {read}": partial(write_and_read, write=write, read=read)
+        for write, read in pairs
+    }
+
+
+def list_base_operations(key, values, timeout, version):
+    """Return the operations for which django-redis has results of its own."""
+    calls = {
+        **dict.fromkeys(["incr_version", "aincr_version"], (key,)),
+        **dict.fromkeys(["decr_version", "adecr_version"], (key,)),
+        **dict.fromkeys(["adelete", "ahas_key"], (key,)),
+        **dict.fromkeys(["delete_many", "adelete_many"], (list(values),)),
+        "set_many": (values, *timeout.values()),
+    }
+    return {
+        f"the result of {method}": lambda c, method=method: call_either(
+            c, method, *calls[method], **version
+        )
+        for method in calls
+    }
+
+
 def make_django_operation(rng, *, is_builtin):
     key, value = rng.choice([*KEYS, "7"]), rng.choice(VALUES)
     keys = rng.sample(KEYS, 3)
@@ -184,8 +252,9 @@ def make_django_operation(rng, *, is_builtin):
         "aadd": lambda c: asyncio.run(c.aadd(key, value, **timeout, **version)),
         "aget_many": lambda c: list(asyncio.run(c.aget_many(keys, **version)).items()),
     }
+    operations |= list_copying_operations(key, timeout, version)
     if is_builtin:
-        operations["incr_version"] = lambda c: c.incr_version(key, **version)
+        operations |= list_base_operations(key, values, timeout, version)
     if rng.random() < 0.005:
         return "clear", lambda c: c.clear() is not False
     name = rng.choice(list(operations))

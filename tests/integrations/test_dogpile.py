@@ -55,3 +55,13 @@ def test_region_falls_back_to_the_creator_when_writes_fail(node):
     region.delete("a")
 
     assert 2 == region.get_or_create("a", lambda: 2)
+
+
+def test_an_argument_without_effect_is_logged_with_its_remedy(caplog):
+    MeshCache({"name": "pages", "ttl": 60, "lock_timeout": 5})
+    assert "" == caplog.text
+
+    MeshCache({"redis_expiration_time": 60, "seeds": "cache-1"})
+
+    assert 'write "ttl"' in caplog.text
+    assert "MESHCACHE_SEEDS" in caplog.text
