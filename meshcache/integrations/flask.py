@@ -10,7 +10,9 @@ It adds the commands `meshcache_report` and `meshcache_sync` to the application.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
+from types import ModuleType
 from typing import Any, Final, final
 
 import click
@@ -20,23 +22,16 @@ from cachelib import BaseCache
 from flask.cli import with_appcontext
 
 from meshcache.errors import ConfigError
-from meshcache.integrations.backends import suppress_write_errors
 from meshcache.integrations.cachelib import MeshCache
 from meshcache.integrations.keys import match_glob
-from meshcache.integrations.migration import report, sync
-from meshcache.integrations.migration.comparison import Scope
+from meshcache.integrations.migration import calls, report, sync
+from meshcache.integrations.migration.calls import Given, StagedBackend, route
 from meshcache.integrations.migration.connections import copy_client
 from meshcache.integrations.migration.ledger import Ledger
-from meshcache.integrations.migration.mirror import (
-    DELETED,
-    FAILURES,
-    Counted,
-    Mirror,
-    Stored,
-)
+from meshcache.integrations.migration.mirror import Mirror
 from meshcache.integrations.migration.monitor import Monitor
 from meshcache.integrations.migration.shadow import Shadow, parse_sample
-from meshcache.integrations.migration.sides import MeshSide, RedisSide, split_keys
+from meshcache.integrations.migration.sides import MeshSide, RedisSide, Scope
 from meshcache.integrations.migration.stages import Refused, Stage, parse_stage
 
 __all__ = ["MigratingCache"]
@@ -46,6 +41,9 @@ __all__ = ["MigratingCache"]
 
 _MAX_OPEN_PREFIXES: Final = 1024
 _SHARED_SETTINGS: Final = "CACHE_KEY_PREFIX", "CACHE_DEFAULT_TIMEOUT"
+_HOOKS: Final = {"_get_prefix", "_normalize_timeout"}
+"""What changes every call if a subclass has its own."""
+_PREFIX_HELP: Final = "Each prefix, if CACHE_KEY_PREFIX is a function."
 _LAST_STEP: Final = (
     'set CACHE_TYPE to "meshcache.integrations.cachelib.MeshCache", remove CACHE_STAGE '
     "and CACHE_REDIS, and keep the other settings"
@@ -53,7 +51,7 @@ _LAST_STEP: Final = (
 
 
 @final
-class MigratingCache(BaseCache):
+class MigratingCache(StagedBackend, BaseCache):
     """A cache on its way between Redis and meshcache. Thread-safe.
 
     Flask-Caching creates it, with its application, its settings, `CACHE_ARGS` and
@@ -87,8 +85,13 @@ class MigratingCache(BaseCache):
         mesh = self._open_mesh(prefix)
         ledger = Ledger(self._client, f"{mesh.cache.name}:{prefix}")
         self._monitor = Monitor(mesh.cache.name, self._stage, ledger, mesh)
-        app.cli.add_command(_report)
-        app.cli.add_command(_sync)
+        if self._first is self._old:
+            own = calls.list_own_names(self._old.__class__)
+            self._own = own | calls.ROUTED if own & _HOOKS else own
+        if "get_dict" in self._own:
+            vars(self)["get_dict"] = partial(self._make_own_call, "get_dict")
+        app.cli.add_command(_make_command("meshcache_report", report))
+        app.cli.add_command(_make_command("meshcache_sync", sync))
 
     def _open_mesh(self, prefix: str) -> MeshSide:
         own = self._mesh.key_prefix
@@ -96,14 +99,14 @@ class MigratingCache(BaseCache):
 
     def _create_pair(self, prefix: str) -> Mirror | Shadow:
         redis = RedisSide(self._client, self._encode, self._decode, prefix)
-        if self._stage is Stage.SHADOW:
-            return Shadow(self._monitor, redis, self._open_mesh(prefix), self._sample)
         mesh = self._open_mesh(prefix)
+        if self._stage is Stage.SHADOW:
+            return Shadow(self._monitor, redis, mesh, self._sample)
         self._monitor.watch(mesh.cache)
         return Mirror(self._monitor, redis, mesh)
 
     @property
-    def _pair(self) -> Mirror | Shadow:
+    def _pair(self) -> Mirror | Shadow:  # type: ignore[override]
         prefix = self.key_prefix
         return self._open(prefix() if callable(prefix) else prefix)
 
@@ -117,6 +120,9 @@ class MigratingCache(BaseCache):
         self._old.serializer = serializer
 
     def _encode(self, value: Any) -> Any:
+        # Up to 0.15.0, cachelib pickles integers, and `inc` cannot add to a pickle.
+        if type(value) is int and abs(value) < 2**63 and _reads_digits(self.serializer):
+            return b"%d" % value
         if (data := self.serializer.dumps(value)) is None:
             raise TypeError(f"the serializer cannot store this {type(value).__name__}")
         return data
@@ -128,108 +134,20 @@ class MigratingCache(BaseCache):
             raise ValueError("not a cached value")
         return value
 
-    def _describe(self, values: Mapping[str, Any], timeout: Any) -> Stored:
-        seconds = self._old._normalize_timeout(timeout)
-        return Stored(values, None if seconds == -1 else seconds)
+    def _resolve_ttl(self, given: Given) -> Any:
+        seconds = self._old._normalize_timeout(given.get("timeout"))
+        return None if seconds == -1 else seconds
 
-    def get(self, key: str) -> Any:
-        """Return the value under *key*, else None."""
-        keys, call = (f"{key}",), partial(self._first.get, key)
-        return self._pair.read(keys, call, lambda value: () if value is None else keys)
+    def _bind(self, name: str, given: Given) -> Callable[[], Any]:
+        if name == "clear":
+            find_scope = partial(self._find_scope, self._pair.redis, ())
+            return partial(self._pair.clear, find_scope, self._old.clear)
+        if "keys" in given:  # Not every backend has `unlink`.
+            method = getattr(self._first, name, self._first.delete_many)
+            return partial(method, *given["keys"])
+        return super()._bind(name, given)
 
-    def get_many(self, *keys: str) -> Any:
-        """Return the values of *keys* in order, with None for each miss."""
-        names = [f"{key}" for key in keys]
-        return self._pair.read(
-            names,
-            partial(self._first.get_many, *keys),
-            lambda got: [k for k, v in zip(names, got, strict=True) if v is not None],
-        )
-
-    def has(self, key: str) -> Any:
-        """Return whether *key* exists."""
-        keys, call = (f"{key}",), partial(self._first.has, key)
-        return self._pair.read(keys, call, lambda exists: keys if exists else ())
-
-    def set(self, key: str, value: Any, timeout: Any = None) -> Any:
-        """Store *value* under *key*; return whether it was stored."""
-        pair, name = self._pair, f"{key}"
-        value = pair.normalize(value)
-        return pair.write(
-            [name],
-            partial(self._first.set, key, value, timeout),
-            lambda done: self._describe({name: value}, timeout) if done else DELETED,
-        )
-
-    def add(self, key: str, value: Any, timeout: Any = None) -> Any:
-        """Store *value* unless *key* exists; return whether it was stored."""
-        pair, name = self._pair, f"{key}"
-        value = pair.normalize(value)
-        return pair.write(
-            [name],
-            partial(self._first.add, key, value, timeout),
-            lambda done: bool(done) and self._describe({name: value}, timeout),
-        )
-
-    def set_many(self, mapping: dict[str, Any], timeout: Any = None) -> list[Any]:
-        """Store all items of *mapping*; return the keys that were stored."""
-        pair = self._pair
-
-        def store(keys: list[str]) -> Any:
-            part = {key: pair.normalize(mapping[key]) for key in keys}
-            return pair.write(
-                [f"{key}" for key in keys],
-                partial(self._first.set_many, part, timeout),
-                lambda done: self._describe({f"{k}": part[k] for k in done}, timeout),
-            )
-
-        return [key for keys in split_keys([*mapping]) for key in store(keys)]
-
-    def _delete(self, method: Callable[..., Any], keys: Sequence[str]) -> Any:
-        names = [f"{key}" for key in keys]
-        return self._pair.write(names, partial(method, *keys), lambda _: DELETED)
-
-    def delete(self, key: str) -> Any:
-        """Delete *key*; return whether it existed."""
-        return self._delete(self._first.delete, [key])
-
-    def delete_many(self, *keys: str) -> list[Any]:
-        """Delete *keys*; return those that no longer exist."""
-        delete = partial(self._delete, self._first.delete_many)
-        return [key for part in split_keys(keys) for key in delete(part)]
-
-    def unlink(self, *keys: str) -> Any:
-        """Delete *keys*; see `delete_many`."""
-        if self._stage is Stage.SHADOW:
-            return self._delete(self._old.unlink, keys)
-        return self.delete_many(*keys)
-
-    def inc(self, key: str, delta: int = 1) -> Any:
-        """Atomically add *delta* to a counter; return the sum."""
-        return self._pair.write(
-            [f"{key}"],
-            partial(self._first.inc, key, delta),
-            lambda total: total is None or Counted(delta, total),
-        )
-
-    def dec(self, key: str, delta: int = 1) -> Any:
-        """Subtract *delta* from a counter; see `inc`."""
-        return self.inc(key, -delta)
-
-    def clear(self) -> Any:
-        """Delete all entries with this prefix; return whether that worked."""
-        pair = self._pair
-        if isinstance(pair, Shadow):
-            pair.follow_delete(None)
-            return self._old.clear()
-        try:
-            scope = self._find_scope(pair.redis, ())
-        except (Refused, *FAILURES):
-            return pair.flush(self._old.clear)
-        with suppress_write_errors:
-            pair.delete_matching(scope.pattern, scope.is_mine)
-            return True
-        return False
+    unlink = route(MeshCache.delete_many, "unlink")
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the old backend, such as its client, and report it."""
@@ -300,6 +218,17 @@ class MigratingCache(BaseCache):
         ]
 
 
+calls.add_routes(MigratingCache, MeshCache, BaseCache)
+
+
+@lru_cache(maxsize=16)
+def _reads_digits(serializer: Any) -> bool:
+    """Return whether a serializer reads a number as Redis's INCRBY writes it."""
+    with suppress(Exception):
+        return bool(serializer.loads(b"-1") == -1)
+    return False
+
+
 def _check_settings(config: Mapping[str, Any], *, is_named: bool) -> None:
     """Refuse settings with which the last step would open another cache."""
     old = config.get("CACHE_REDIS")
@@ -332,39 +261,19 @@ def _open_old_backend(app: flask.Flask, config: dict[str, Any]) -> Any:
     return backend
 
 
-# --- Commands ------------------------------------------------------------------------
+def _make_command(name: str, module: ModuleType) -> click.Command:
+    @click.command(name, help=module.HELP)
+    @click.option("--prefix", multiple=True, help=_PREFIX_HELP)
+    @with_appcontext
+    def command(prefix: Sequence[str], **options: bool) -> None:
+        backends = flask.current_app.extensions["cache"].values()
+        ours = [each for each in backends if isinstance(each, MigratingCache)]
+        try:
+            targets = [target for each in ours for target in each._list_targets(prefix)]
+            module.run(targets, click.echo, **options)
+        except Refused as error:
+            raise click.ClickException(str(error)) from None
 
-_prefix_option = click.option(
-    "--prefix", multiple=True, help="Each prefix, if CACHE_KEY_PREFIX is a function."
-)
-
-
-def _run(command: Callable[..., None], prefix: Sequence[str], **options: bool) -> None:
-    try:
-        targets = [
-            target
-            for backend in flask.current_app.extensions["cache"].values()
-            if isinstance(backend, MigratingCache)
-            for target in backend._list_targets(prefix)
-        ]
-        command(targets, click.echo, **options)
-    except Refused as error:
-        raise click.ClickException(str(error)) from None
-
-
-@click.command("meshcache_report", help=report.HELP)
-@click.option("--back", is_flag=True, help=report.BACK_HELP)
-@click.option("--reset", is_flag=True, help=report.RESET_HELP)
-@_prefix_option
-@with_appcontext
-def _report(**options: Any) -> None:
-    _run(report.run_report, **options)
-
-
-@click.command("meshcache_sync", help=sync.HELP)
-@click.option("--check", is_flag=True, help=sync.CHECK_HELP)
-@click.option("--force", is_flag=True, help=sync.FORCE_HELP)
-@_prefix_option
-@with_appcontext
-def _sync(**options: Any) -> None:
-    _run(sync.run_sync, **options)
+    for flag, meaning in module.FLAGS.items():
+        click.option(f"--{flag}", is_flag=True, help=meaning)(command)
+    return command

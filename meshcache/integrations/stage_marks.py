@@ -1,7 +1,8 @@
-"""Notice a site that goes to meshcache alone while Redis still answers some processes.
+"""Marks in meshcache, through which the stages and the plain backends see each other.
 
-The plain backends know no Redis. So the stages in which Redis answers keep a mark in
-meshcache, and a process with a plain backend looks for it once, in the background.
+The plain backends know no Redis. So a process with a plain backend leaves the mark
+`ALONE`, and looks for the mark `STAGE`, which the stages keep while Redis answers. It
+does so once, in the background.
 """
 
 from __future__ import annotations
@@ -15,11 +16,15 @@ from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
 from meshcache.runtime.runtime import Runtime
+from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import Item, Verb
 
 __all__: list[str] = []
 
+STAGE: Final = "stage"
+ALONE: Final = "alone"
 MARK_SECONDS: Final = 20
+"""How long the mark `STAGE` lasts. `ALONE` lasts until the next sync."""
 
 migrating: Final[set[str]] = set()
 """The names of the caches that are in a stage in this process."""
@@ -27,30 +32,27 @@ migrating: Final[set[str]] = set()
 _log = Logger("meshcache.migration")
 
 
-def mark_stage(region: Region, runtime: Runtime, stage: str) -> None:
-    """Record for `MARK_SECONDS` that Redis answers for a cache."""
+def write_mark(region: Region, runtime: Runtime, kind: str, text: str = "") -> None:
+    """Set a mark of a cache, or remove it if *text* is empty."""
     marks = open_internal_region(region.node)
-    key, _ = marks.locate_key(runtime, f"stage:{region.name}")
-    item = Item(key, stage.encode(), 1000 * MARK_SECONDS)
-    run(runtime, write_one(marks, runtime, Verb.SET, item))
+    key, _ = marks.locate_key(runtime, f"{kind}:{region.name}")
+    item = Item(key, text.encode(), 1000 * MARK_SECONDS if kind == STAGE else NO_EXPIRY)
+    run(runtime, write_one(marks, runtime, Verb.SET if text else Verb.DELETE, item))
 
 
-def remove_mark(region: Region, runtime: Runtime) -> None:
-    """Record that Redis no longer answers for a cache."""
+def read_mark(region: Region, runtime: Runtime, kind: str) -> str:
+    """Return the text of a mark, which is empty if there is none."""
     marks = open_internal_region(region.node)
-    key, _ = marks.locate_key(runtime, f"stage:{region.name}")
-    run(runtime, write_one(marks, runtime, Verb.DELETE, Item(key, b"", 0)))
+    mark = run(runtime, read(marks, runtime, f"{kind}:{region.name}"))
+    return "" if mark is None else str(mark.value.decode(errors="replace"))
 
 
 def check_stage(region: Region, runtime: Runtime) -> None:
-    """Log an error if Redis answers for a cache that this process has in no stage."""
+    """Mark a cache that this process has in no stage; log an error if Redis answers."""
     if region.name in migrating:
         return
-    mark = run(
-        runtime,
-        read(open_internal_region(region.node), runtime, f"stage:{region.name}"),
-    )
-    if mark is not None:
+    write_mark(region, runtime, ALONE, "yes")
+    if stage := read_mark(region, runtime, STAGE):
         _log.log(
             logging.ERROR,
             "cache %r uses meshcache alone, but other processes were in %.20r just "
@@ -58,5 +60,5 @@ def check_stage(region: Region, runtime: Runtime) -> None:
             "this process. Finish the deploy quickly, or roll it back and go through "
             "redis-first, meshcache_sync and mesh-first",
             region.name,
-            mark.value.decode(errors="replace"),
+            stage,
         )

@@ -10,49 +10,25 @@ from __future__ import annotations
 import io
 import pickle
 import random
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum, auto
 from functools import partial
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, final
 
 from meshcache.clock import monotonic
 from meshcache.integrations.keys import is_shortened
+from meshcache.integrations.migration import sides
 from meshcache.integrations.migration.mirror import Mirror
-from meshcache.integrations.migration.sides import (
-    UNREADABLE,
-    Entry,
-    MeshSide,
-    Side,
-    split_keys,
-    split_to_fit,
-    store_entries,
-)
+from meshcache.integrations.migration.sides import UNREADABLE, Entry, Side, split_to_fit
 from meshcache.integrations.migration.stages import Refused
 from meshcache.operations.ttl import MAX_TTL
-from meshcache.runtime.readiness import is_settled
 
 TTL_TOLERANCE: Final = 2.0
 """Seconds by which two expiries may differ, as one write reaches the caches in turn."""
 
-SETTLE_TIMEOUT: Final = 60.0
 _MAX_SCANS: Final = 3
 _MAX_SAMPLE: Final = 1000
-
-
-class Scope(NamedTuple):
-    """Which keys are a cache's.
-
-    Attributes:
-        pattern: a glob that matches at least its keys.
-        is_mine: whether a key is the cache's.
-        is_neighbour: whether a key in meshcache belongs to another alias or prefix.
-    """
-
-    pattern: str
-    is_mine: Callable[[str], bool]
-    is_neighbour: Callable[[str], bool] = lambda _: False
 
 
 class Outcome(IntEnum):
@@ -75,33 +51,23 @@ class Outcome(IntEnum):
 UNEQUAL: Final = Outcome.MISSING, Outcome.DIFFERENT, Outcome.LEFTOVER
 
 
-def wait_until_settled(mesh: MeshSide) -> set[bytes]:
-    """Wait until no keys move to or from this host; return the hosts that own keys."""
-    runtime, end = mesh.attach(), monotonic() + SETTLE_TIMEOUT
-    while not (is_settled(runtime) and runtime.table.members):
-        if monotonic() > end:
-            raise Refused(
-                f"the cluster has not settled in {SETTLE_TIMEOUT:g} s. Let the deploy "
-                "end, or run `meshcache doctor`"
-            )
-        time.sleep(0.05)
-    return {member.host_id for member in runtime.table.members}
-
-
 @final
 class Comparison:
-    """One run over a cache. *show_progress* gets the size of each finished batch."""
+    """One run over a cache. *show_progress* gets the size of each finished batch.
+
+    With *before_delete*, it makes the caches equal. That function can raise, to keep
+    the keys that only the second cache has.
+    """
 
     def __init__(
         self,
         mirror: Mirror,
-        scope: Scope,
+        scope: sides.Scope,
         show_progress: Callable[[int], None],
-        *,
-        repairs: bool,
+        before_delete: Callable[[], None] | None = None,
     ) -> None:
-        self._mirror, self._scope, self._repairs = mirror, scope, repairs
-        self._show_progress = show_progress
+        self._mirror, self._scope, self._repairs = mirror, scope, bool(before_delete)
+        self._show_progress, self._before_delete = show_progress, before_delete
         self._counts: Counter[Outcome] = Counter()
         self._sample: list[str] = []
         self._filler = mirror.second
@@ -119,25 +85,42 @@ class Comparison:
                 self._sample[100:] = random.sample(self._sample[100:], _MAX_SAMPLE // 2)
         return self._counts
 
+    def describe(self) -> str:
+        """Return a line for each outcome."""
+        first, second = self._mirror.first.name, self._mirror.second.name
+        rows = {
+            Outcome.EQUAL: "equal",
+            Outcome.MISSING: f"only in {first}: copied",
+            Outcome.DIFFERENT: "with another value or TTL: copied",
+            Outcome.LEFTOVER: f"only in {second}: deleted",
+            Outcome.REFUSED: f"too large for {second}, or not serializable: left out",
+            Outcome.FOREIGN: "not cached values, such as locks: left alone",
+        }
+        return "\n".join(
+            f"{self._counts[each]:11,} {text if self._repairs else text.split(':')[0]}"
+            for each, text in rows.items()
+            if self._counts[each] or each is Outcome.EQUAL
+        )
+
     def has_lost_keys(self) -> bool:
         """Return whether the second cache lacks any of a sample of the keys."""
-        again = Comparison(self._mirror, self._scope, lambda _: None, repairs=False)
+        again = Comparison(self._mirror, self._scope, lambda _: None)
         split_to_fit(again._compare, self._sample)
         return again._counts[Outcome.MISSING] > 0
 
     def _scan(self, side: Side) -> Iterator[list[str]]:
-        if not isinstance(side, MeshSide):
+        if not isinstance(side, sides.MeshSide):
             for page in side.scan(self._scope.pattern):
                 yield [*filter(self._scope.is_mine, page)]
                 self._show_progress(len(page))
             return
         before = self._counts.copy()
         for _ in range(_MAX_SCANS):  # A scan can miss keys that move between hosts.
-            hosts, self._counts = wait_until_settled(side), before.copy()
+            hosts, self._counts = side.wait_until_settled(), before.copy()
             for page in side.scan("*"):
                 yield self._select_mesh_keys(page)
                 self._show_progress(len(page))
-            if hosts == wait_until_settled(side):
+            if hosts == side.wait_until_settled():
                 return
         raise Refused("hosts keep joining or leaving. Try again after the deploy")
 
@@ -182,7 +165,7 @@ class Comparison:
                     "it again when all hosts answer and have CPU to spare"
                 )
             outcomes.update(dict.fromkeys(keys))
-            for part in split_keys(keys, len(keys) // 4 + 1):
+            for part in sides.split_keys(keys, len(keys) // 4 + 1):
                 split_to_fit(partial(self._compare, retries=retries - 1), part)
         self._counts.update(filter(None, outcomes.values()))
 
@@ -195,10 +178,12 @@ class Comparison:
         tolerance = TTL_TOLERANCE / 2 if self._repairs else TTL_TOLERANCE + now - began
         judge = partial(self._judge_key, now, tolerance)
         outcomes = {key: judge(ours.get(key), theirs.get(key)) for key in keys}
-        if self._repairs:
+        if self._before_delete:
+            if Outcome.LEFTOVER in outcomes.values():
+                self._before_delete()
             new = {k: ours[k] for k in keys if outcomes[k] is Outcome.MISSING}
             old = [key for key in theirs if outcomes[key] in UNEQUAL]
-            refused = store_entries(mirror.second, old, ours)
+            refused = sides.store_entries(mirror.second, old, ours)
             refused += self._filler.write(new) if new else []
             outcomes.update(dict.fromkeys(refused, Outcome.REFUSED))
         return outcomes

@@ -20,7 +20,7 @@ _idle: Final[WeakKeyDictionary[object, list[Any]]] = WeakKeyDictionary()
 
 
 def copy_client(client: Any) -> Any:
-    """Return a client that takes no connections from the application's limited pool."""
+    """Return a client with no retries, and none of the application's connections."""
     if not isinstance(client, redis.Redis):
         raise ConfigError(
             f"MigratingCache needs one Redis primary, not a {type(client).__name__}; "
@@ -29,7 +29,8 @@ def copy_client(client: Any) -> Any:
     pool = client.connection_pool
     if type(pool) not in {redis.ConnectionPool, redis.BlockingConnectionPool}:
         return client  # Sentinel's pool follows the primary.
-    own = redis.ConnectionPool(pool.connection_class, 2**31, **pool.connection_kwargs)
+    options = {k: v for k, v in pool.connection_kwargs.items() if "retry" not in k}
+    own = redis.ConnectionPool(pool.connection_class, 2**31, **options)
     copy = redis.Redis(connection_pool=own)
     _idle[copy] = []
     return copy
@@ -51,21 +52,21 @@ class Script:
         """Run the script, and return its result."""
         if (idle := self._idle) is None:
             return self._script(keys, arguments)
-        connection = None
+        connection: Any = None
         with suppress(IndexError):
             connection = idle.pop()
-        if connection is None or connection.pid != os.getpid():
+        if is_new := connection is None or connection.pid != os.getpid():
             connection = self._pool.connection_class(**self._pool.connection_kwargs)
         try:
             connection.send_command(
                 "EVALSHA", self._script.sha, len(keys), *keys, *arguments
             )
             result = connection.read_response()
-        except (NoScriptError, redis.ConnectionError):
+        except BaseException as error:
             connection.disconnect()
-            return self._script(keys, arguments)
-        except BaseException:
-            connection.disconnect()
+            was_closed = isinstance(error, redis.ConnectionError) and not is_new
+            if was_closed or isinstance(error, NoScriptError):
+                return self._script(keys, arguments)
             raise
         if len(idle) < _MAX_IDLE:
             idle.append(connection)

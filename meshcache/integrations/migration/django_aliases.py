@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 from django.conf import settings
@@ -14,13 +14,12 @@ from django.utils.module_loading import import_string
 from meshcache.errors import ConfigError
 from meshcache.integrations.django_options import KEY_SETTINGS, open_caches
 from meshcache.integrations.keys import escape_glob, match_glob
-from meshcache.integrations.migration.comparison import Scope
 from meshcache.integrations.migration.connections import copy_client
 from meshcache.integrations.migration.ledger import Ledger
 from meshcache.integrations.migration.mirror import Mirror
 from meshcache.integrations.migration.monitor import Monitor
 from meshcache.integrations.migration.shadow import SESSION_MARK, Shadow, parse_sample
-from meshcache.integrations.migration.sides import MeshSide, RedisSide
+from meshcache.integrations.migration.sides import MeshSide, RedisSide, Scope
 from meshcache.integrations.migration.stages import Refused, Stage, parse_stage
 
 Alias: TypeAlias = Mapping[str, Any]
@@ -86,7 +85,11 @@ def create_pair(alias: Alias) -> Mirror | Shadow:
         return Shadow(monitor, redis, mesh, sample)
     for cache in open_caches(name, alias.get("OPTIONS", {})):
         monitor.watch(cache)
-    return Mirror(monitor, redis, mesh)
+    mirror = Mirror(monitor, redis, mesh)
+    if stage is Stage.REDIS_FIRST:
+        backend = open_old_backend(old)
+        mirror.ignores_errors = getattr(backend, "_ignore_exceptions", False)
+    return mirror
 
 
 def _make_example(alias: Alias) -> str:
@@ -107,12 +110,6 @@ def _derive_scope(alias: Alias) -> Scope | None:
     matches = re.compile(expression, re.DOTALL).fullmatch
     pattern = escape_glob(form).replace(_KEY, "*").replace(version, "*")
     return Scope(pattern, lambda key: matches(key) is not None)
-
-
-def _list_other_aliases(alias: Alias) -> Iterator[tuple[str, Alias]]:
-    for label, other in settings.CACHES.items():
-        if not _is_same(alias, other):
-            yield label, other
 
 
 def _is_same(alias: Alias, other: Alias) -> bool:
@@ -144,7 +141,8 @@ def find_scope(alias: Alias, redis: RedisSide) -> Scope:
     if not alias["REDIS"].get("KEY_FUNCTION"):  # It never reads another prefix.
         start = f"{alias['REDIS'].get('KEY_PREFIX', '')}:"
         neighbours.append(lambda key: not key.startswith(start))
-    for label, other in _list_other_aliases(alias):
+    others = {k: v for k, v in settings.CACHES.items() if not _is_same(alias, v)}
+    for label, other in others.items():
         theirs = _derive_scope(other) or Scope("*", lambda _: True)
         overlaps = scope.is_mine(_make_example(other))
         is_in_mesh = "REDIS" in other or other["BACKEND"].startswith("meshcache.")

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, final
 from meshcache.integrations.migration.connections import Script
 from meshcache.integrations.migration.figures import Counts
 from meshcache.integrations.migration.sides import RECORD_PREFIX
-from meshcache.integrations.migration.stages import Stage, State
+from meshcache.integrations.migration.stages import MESH, Stage, State
 
 SILENCE_SECONDS: Final = 10
 """A process that has not reported for this long is taken to have ended."""
@@ -21,8 +21,12 @@ SILENCE_SECONDS: Final = 10
 _REPORT: Final = f"""
 local time = redis.call('TIME')
 local now, news, running = time[1] + time[2] / 1e6, cjson.decode(ARGV[1]), {{}}
-local state = redis.call('HMGET', KEYS[1], 'state', 'reported')
+local state = redis.call('HMGET', KEYS[1], 'state', 'reported', 'sole stage')
 redis.call('HSET', KEYS[1], 'reported', now, news.stage, now)
+if news.counts['partial_writes|{MESH}'] and string.find(state[1] or '', 'synced') then
+    state[1] = '{State.MESH_ONLY}'
+    redis.call('HSET', KEYS[1], 'state', state[1], 'cause', 'a write has failed')
+end
 redis.call('HSETNX', KEYS[2], 'since', time[1])
 for name, count in pairs(news.counts) do
     redis.call('HINCRBY', KEYS[2], name, count)
@@ -31,16 +35,21 @@ end
 redis.call('ZREM', KEYS[4], news.before)
 if news.process ~= '' then redis.call('ZADD', KEYS[4], now, news.process) end
 for i = 2, 4 do redis.call('EXPIRE', KEYS[i], 86400) end
+local others = 0
 for i = 5, #KEYS do
     redis.call('ZREMRANGEBYSCORE', KEYS[i], 0, now - {SILENCE_SECONDS})
     running[i - 4] = redis.call('ZCARD', KEYS[i])
+    if KEYS[i] ~= KEYS[4] then others = others + running[i - 4] end
+end
+if others == 0 and state[3] ~= news.stage then
+    redis.call('HSET', KEYS[1], 'sole stage', news.stage, 'sole since', now)
 end
 local host = cjson.encode(redis.call('HGETALL', KEYS[3]))
 return {{state[1] or '', now - (state[2] or now), running, host}}
 """
 _REPLACE_STATE: Final = """
 if (redis.call('HGET', KEYS[1], 'state') or '') == ARGV[1] then
-    redis.call('HSET', KEYS[1], 'state', ARGV[2])
+    redis.call('HSET', KEYS[1], 'state', ARGV[2], 'cause', ARGV[3])
 end
 """
 
@@ -94,12 +103,9 @@ class Ledger:
         counts: Counts,
     ) -> Reply:
         """Replace a process's record, or remove it, and add its new counts."""
-        keys = [
-            self._state,
-            self.make_key("figures", stage),
-            self.make_key("host", socket.gethostname()),
-            *(self.make_key("processes", each) for each in (stage, *Stage)),
-        ]
+        keys = [self._state, self.make_key("figures", stage)]
+        keys += [self.make_key("host", socket.gethostname())]
+        keys += [self.make_key("processes", each) for each in (stage, *Stage)]
         news = {
             "stage": stage,
             "before": json.dumps(before),
@@ -121,9 +127,14 @@ class Ledger:
         found = self.client.zrangebyscore(key, end, "+inf", withscores=True)
         return {Process(*json.loads(record)): seen for record, seen in found}
 
-    def read_last_report(self, stage: Stage) -> float:
-        """Return when a process last reported in a stage; 0 if none has."""
-        return float(self.client.hget(self._state, stage.value) or 0)
+    def read_number(self, field: str) -> float:
+        """Return a number that is kept with the state, or 0.
+
+        A stage gives the time of its last report, and `reported` that of any stage.
+        Since `sole since`, the latest deploy has been complete. A cache's name gives
+        its evictions at the last sync.
+        """
+        return float(self.client.hget(self._state, str(field)) or 0)
 
     def read_counts(self, stage: Stage) -> Counts:
         """Return the site's figures in a stage, and as `since` when they began."""
@@ -133,21 +144,18 @@ class Ledger:
     def reset_counts(self, stage: Stage) -> None:
         """Start the site's figures again. The metrics keep counting."""
         self.client.delete(self.make_key("figures", stage))
+        self.client.hset(self._state, "sole since", self.read_time())
 
-    def read_state(self) -> State:
-        """Return the state."""
-        return State((self.client.hget(self._state, "state") or b"").decode())
+    def read_state(self) -> tuple[State, str]:
+        """Return the state, and the cause if Redis has missed writes."""
+        state, cause = self.client.hmget(self._state, "state", "cause")
+        return State((state or b"").decode()), (cause or b"no sync is known").decode()
 
-    def replace_state(self, old: State, new: State) -> None:
+    def replace_state(self, old: State, new: State, cause: str = "") -> None:
         """Change the state, unless another process has changed it first."""
-        self._replace_state([self._state], [old.value, new.value])
+        self._replace_state([self._state], [old.value, new.value, cause])
 
-    def record_sync(self, state: State, evictions: int) -> None:
-        """Record a sync, and how many keys its source had evicted before it."""
-        now = self.read_time()
-        fields = {"state": state.value, "reported": now, "evictions": evictions}
-        self.client.hset(self._state, mapping=fields)
-
-    def read_evictions(self) -> int:
-        """Return the evictions of the last `record_sync`."""
-        return int(self.client.hget(self._state, "evictions") or 0)
+    def record_sync(self, state: State, evictions: Counts) -> None:
+        """Record a sync, and how many keys each cache had evicted before it."""
+        fields = {"state": state.value, "cause": "", "reported": self.read_time()}
+        self.client.hset(self._state, mapping={**fields, **evictions})

@@ -9,6 +9,8 @@
 The caller sees only the first cache's errors. After any other failure the keys are
 copied in the background, once both caches answer. A miss never falls back to the second
 cache: beside a process that writes only the first, that would undo logouts.
+
+Once Redis has not answered a write, that write asks it nothing more.
 """
 
 from __future__ import annotations
@@ -19,25 +21,25 @@ from contextlib import suppress
 from functools import partial
 from pickle import PicklingError
 from time import perf_counter
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, final
 
-from redis import RedisError
+from redis import RedisError, exceptions
+from redis.sentinel import MasterNotFoundError
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.errors import MeshCacheError
 from meshcache.integrations.backends import ignored_failures, suppress_write_errors
 from meshcache.integrations.keys import delete_keys
+from meshcache.integrations.migration import sides
 from meshcache.integrations.migration.monitor import Monitor
 from meshcache.integrations.migration.mutex import Hold, Mutexes
 from meshcache.integrations.migration.sides import (
-    UNREADABLE,
     MeshSide,
     RedisSide,
     Side,
     split_to_fit,
-    store_entries,
 )
-from meshcache.integrations.migration.stages import REDIS, Stage
+from meshcache.integrations.migration.stages import REDIS, Refused, Stage
 
 Result = TypeVar("Result")
 
@@ -47,6 +49,8 @@ FAILURES: Final = RedisError, MeshCacheError
 REJECTIONS: Final = ValueError, TypeError, AttributeError, PicklingError
 """What a backend raises for a missing counter or a bad value. Nothing was written."""
 
+_TIMEOUTS: Final = exceptions.TimeoutError, MasterNotFoundError
+_SILENCES: Final = exceptions.TimeoutError, exceptions.ConnectionError
 _MAX_COPIES: Final = 3
 
 
@@ -64,8 +68,6 @@ class Counted(NamedTuple):
     total: object
 
 
-DELETED: Final = Stored({})
-
 Effect: TypeAlias = Stored | Counted | bool
 """What a write has done. True stands for any other change, and False for none."""
 
@@ -80,11 +82,10 @@ class Mirror:
         self.first: Side = mesh if is_mesh_first else redis
         self.second: Side = redis if is_mesh_first else mesh
         self.mutexes = Mutexes(redis.client, monitor.ledger.make_key("mutexes"))
+        self.ignores_errors = False
+        """Whether the old backend answers, and returns None if Redis fails."""
+        self.normalize = redis.normalize  # Both caches must give the same answer.
         self._joined: object = None
-
-    def normalize(self, value: Any) -> Any:
-        """Return what to store, so that both caches give the same answer."""
-        return self.redis.normalize(value)
 
     def read(
         self,
@@ -110,22 +111,36 @@ class Mirror:
         keys: Sequence[str],
         call: Callable[[], Result],
         describe: Callable[[Result], Effect],
+        *,
+        insists: bool = False,
     ) -> Result:
-        """Make a *call* that writes a batch of *keys*, and repeat its effect."""
+        """Make a *call* that writes a batch of *keys*, and repeat its effect.
+
+        If it *insists*, it is made even after Redis has timed out on the mutex.
+        """
         if not keys:
             return call()
         hold, figures = self._begin(keys), self.monitor.figures
+        if self.first is self.redis and isinstance(hold, _TIMEOUTS) and not insists:
+            return cast("Result", self._give_up(hold))
         ignored, has_raised, is_repeated = ignored_failures.get(), False, False
         try:
             began = perf_counter()
             result = call()
-            figures.record_call(self.first.name, "write", perf_counter() - began)
-            is_repeated = self._repeat(keys, describe(result))
+            seconds = perf_counter() - began
+            figures.record_call(self.first.name, "write", seconds)
+            if self.ignores_errors and seconds >= self.redis.timeout:
+                hold = exceptions.TimeoutError()  # The old backend has hidden it.
+            elif error := self._repeat(keys, describe(result), hold):
+                self._report_partial_write(error)
+                hold = error if isinstance(error, _SILENCES) else hold
+            else:
+                is_repeated = True
         except REJECTIONS:
             is_repeated = True
             raise
-        except FAILURES:
-            has_raised = True
+        except FAILURES as error:
+            has_raised, hold = True, error if isinstance(error, _TIMEOUTS) else hold
             raise
         finally:
             # After a failure, the first cache may or may not have the write.
@@ -134,7 +149,13 @@ class Mirror:
             self._end(keys, hold, is_complete=is_repeated and not has_failed)
         return result
 
-    def _begin(self, keys: Sequence[str]) -> Hold | None:
+    def _give_up(self, error: Exception) -> None:
+        """Fail as the old backend would, without waiting for Redis again."""
+        if not self.ignores_errors:
+            raise error
+
+    def _begin(self, keys: Sequence[str]) -> Hold | Exception:
+        """Return the mutexes of *keys*, or the error of Redis."""
         if not self.monitor.is_running:
             self.monitor.start()
         with suppress(*FAILURES):
@@ -146,60 +167,56 @@ class Mirror:
             return self.mutexes.acquire(self.redis.add_prefix(keys))
         except FAILURES as error:
             self.monitor.figures.count("failures", REDIS)
-            message = "writing without a mutex, because Redis failed: %r"
+            message = "a write got no mutex, because Redis failed: %s"
             self.monitor.log(logging.WARNING, message, error)
-            return None
+            return error
 
-    def _repeat(self, keys: Sequence[str], effect: Effect) -> bool:
-        """Apply an effect to the second cache; return whether that worked."""
+    def _repeat(
+        self, keys: Sequence[str], effect: Effect, hold: Hold | Exception
+    ) -> Exception | None:
+        """Apply an effect to the second cache; return the error if that fails."""
         if effect is False:
-            return True
-        second, began = self.second, perf_counter()
+            return None
+        second, count, began = self.second, self.second.increment, perf_counter()
+        if second is self.redis and isinstance(hold, _SILENCES):
+            return hold
         try:
             if isinstance(effect, Stored):
                 self._store(keys, effect)
-            elif effect is True or effect.total != second.increment(
-                keys[0], effect.delta
-            ):
+            elif effect is True or effect.total != count(keys[0], effect.delta):
                 split_to_fit(self._copy, keys)
         except FAILURES as error:
-            self._report_partial_write(error)
-            return False
+            return error
         self.monitor.figures.record_call(second.name, "write", perf_counter() - began)
-        return True
+        return None
 
     def _store(self, keys: Sequence[str], effect: Stored) -> None:
-        values, ttl = effect if effect.ttl is None or effect.ttl > 0 else DELETED
+        values, ttl = effect if effect.ttl is None or effect.ttl > 0 else Stored({})
         expires = NEVER if ttl is None else monotonic() + ttl
         entries = {key: (value, expires) for key, value in values.items()}
-        if refused := store_entries(self.second, keys, entries):
+        if refused := sides.store_entries(self.second, keys, entries):
             self.monitor.figures.count("refused", self.second.name, by=len(refused))
             self.monitor.log(
                 logging.WARNING,
-                "a write reached only %s, because its value is too large for %s or "
-                "cannot be serialized; meshcache_report names such keys",
-                self.first.name,
-                self.second.name,
+                f"a write reached only {self.first.name}, because its value is too "
+                "large or cannot be serialized; meshcache_report names such keys",
             )
 
     def _report_partial_write(self, error: Exception) -> None:
-        self.monitor.figures.count("failures", self.second.name)
-        self.monitor.figures.count("partial_writes", self.first.name)
-        self.monitor.log(
-            logging.ERROR,
-            "a write reached only %s, because %s failed: %r. Run meshcache_sync before "
-            "you let %s answer",
-            self.first.name,
-            self.second.name,
-            error,
-            self.second.name,
+        first, second = self.first.name, self.second.name
+        self.monitor.figures.count("failures", second)
+        self.monitor.figures.count("partial_writes", first)
+        message = (
+            f"a write reached only {first}, because {second} failed: %s. Run "
+            f"meshcache_sync before you let {second} answer"
         )
+        self.monitor.log(logging.ERROR, message, error)
 
     def _end(
-        self, keys: Sequence[str], hold: Hold | None, *, is_complete: bool
+        self, keys: Sequence[str], hold: Hold | Exception, *, is_complete: bool
     ) -> None:
         with suppress(*FAILURES):
-            if hold is not None:
+            if isinstance(hold, Hold):
                 was_alone = self.mutexes.release(hold) and not hold.had_expired
                 if is_complete and (was_alone or self.repair(keys)):
                     return
@@ -209,8 +226,12 @@ class Mirror:
         entries = self.first.read(keys)
         if self.second is self.redis:  # Its locks and sets are not in meshcache.
             present = self.redis.read(keys)
-            keys = [k for k in keys if k in entries or present.get(k) is not UNREADABLE]
-        store_entries(self.second, keys, entries)
+            keys = [
+                k
+                for k in keys
+                if k in entries or present.get(k) is not sides.UNREADABLE
+            ]
+        sides.store_entries(self.second, keys, entries)
 
     def run_locked(
         self, keys: Sequence[str], work: Callable[[Sequence[str]], object]
@@ -230,7 +251,21 @@ class Mirror:
             return any(self.run_locked(keys, copy) for _ in range(_MAX_COPIES))
         return False
 
-    def delete_matching(
+    def delete_pattern(self, pattern: str, delete_in_redis: Callable[[], Any]) -> Any:
+        """Delete the keys that match a glob; return how many the first cache had."""
+        try:
+            return self._delete_matching(pattern)
+        except _TIMEOUTS as error:
+            return self._give_up(error)
+        except RedisError:  # The old backend raises or ignores it.
+            return delete_in_redis()
+
+    def follow_delete(self, pattern: str) -> None:
+        """Delete from meshcache what the old backend may have deleted from Redis."""
+        with suppress_write_errors:
+            delete_keys(self.mesh.cache, pattern)
+
+    def _delete_matching(
         self, pattern: str, is_cleared: Callable[[str], bool] | None = None
     ) -> int:
         """Delete the keys that match a glob; return how many the first cache had.
@@ -244,55 +279,48 @@ class Mirror:
         2. meshcache deletes the pattern, for the keys and loads that only it has.
         3. Step 1 is repeated, for the keys that were written before step 2 ended.
         """
-        self.monitor.start()
-        counts: dict[Side, int] = {self.mesh: 0, self.redis: 0}
-        errors: dict[Side, Exception] = {}
 
-        def attempt(side: Side, delete: Callable[[], int | None]) -> None:
-            try:
-                count = delete() or 0
-                counts[side] += count
-            except FAILURES as error:
-                errors[side] = error
-
-        def delete_from_both(keys: Sequence[str]) -> None:
-            counts[self.redis] += self.redis.delete(keys)
-            attempt(self.mesh, partial(self.mesh.delete, keys))
-
-        def scan_redis() -> None:
+        def scan() -> int:
+            count, gone = 0, Stored({})
             for page in self.redis.scan(pattern):
-                if keys := [*filter(is_cleared, page)] if is_cleared else page:
-                    hold = self._begin(keys)
-                    try:
-                        delete_from_both(keys)
-                    finally:
-                        self._end(keys, hold, is_complete=True)
+                keys = [*filter(is_cleared, page)]
+                delete = partial(self.first.delete, keys)
+                count += self.write(keys, delete, lambda _: gone) or 0
+            return count
 
         cache = self.mesh.cache
         delete = cache.clear if is_cleared else partial(delete_keys, cache, pattern)
-        attempt(self.redis, scan_redis)
-        attempt(self.mesh, delete)
-        attempt(self.redis, scan_redis)
-        self._report_errors(errors)
-        return counts[self.first]
+        listed, rest, late = self._take_steps(scan, delete, scan)
+        return listed + late + (rest if self.first is self.mesh else 0)
 
-    def flush(self, clear_redis: Callable[[], object]) -> bool:
-        """Empty both caches, where the keys in Redis cannot be listed."""
-        self.monitor.start()
-        errors: dict[Side, Exception] = {}
-        # meshcache twice, because a writer may copy a key from the cache that is left.
-        for side in (self.mesh, self.redis, self.mesh):
-            try:
-                (clear_redis if side is self.redis else self.mesh.cache.clear)()
-            except FAILURES as error:
-                errors[side] = error
+    def clear(
+        self, find_scope: Callable[[], sides.Scope], clear_redis: Callable[[], object]
+    ) -> bool:
+        """Empty both caches. *clear_redis* serves if its keys cannot be listed."""
+        clear_mesh = self.mesh.cache.clear
         with suppress_write_errors:
-            self._report_errors(errors)
+            try:
+                scope = find_scope()
+                self._delete_matching(scope.pattern, scope.is_mine)
+            except (Refused, RedisError) as error:
+                if isinstance(error, _TIMEOUTS):
+                    clear_redis = partial(self._give_up, error)
+                # Twice, because a writer may copy a key from the cache that is left.
+                self._take_steps(clear_mesh, clear_redis, clear_mesh)
             return True
         return False
 
-    def _report_errors(self, errors: Mapping[Side, Exception]) -> None:
-        if self.first in errors:
-            raise errors[self.first]
-        if errors:
-            self._report_partial_write(errors[self.second])
+    def _take_steps(self, *steps: Callable[[], Any]) -> list[int]:
+        """Take each step unless it has failed before; raise the first cache's error."""
+        self.monitor.start()
+        counts, errors = [0] * len(steps), {}
+        for number, step in enumerate(steps):
+            try:
+                counts[number] = (step not in errors and step()) or 0
+            except FAILURES as error:
+                errors[step] = error
+        for failure in errors.values():
+            if isinstance(failure, RedisError) == (self.first is self.redis):
+                raise failure
+            self._report_partial_write(failure)
+        return counts

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, final
+from typing import Any, Final, final
 from weakref import WeakKeyDictionary
 
 from meshcache.cache import Cache
@@ -25,23 +25,15 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.errors import NodeClosed
 from meshcache.exporters.series import MIGRATIONS
 from meshcache.forks import watch_forks
+from meshcache.integrations import stage_marks as marks
+from meshcache.integrations.migration import stages
 from meshcache.integrations.migration.figures import Counts, Figures, list_points
 from meshcache.integrations.migration.ledger import Ledger, Process, Reply
 from meshcache.integrations.migration.sides import MeshSide
-from meshcache.integrations.migration.stages import (
-    MESH,
-    Stage,
-    State,
-    advance_state,
-    find_mistake,
-)
-from meshcache.integrations.stage_marks import (
-    MARK_SECONDS,
-    mark_stage,
-    migrating,
-    remove_mark,
-)
+from meshcache.integrations.migration.stages import MESH, Stage, State, describe_error
+from meshcache.integrations.migration.witnesses import Witnesses
 from meshcache.logs import Logger
+from meshcache.operations.region import Region
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.threads import CooperativeLock
 
@@ -61,9 +53,8 @@ class Monitor:
 
     def __init__(self, name: str, stage: Stage, ledger: Ledger, mesh: MeshSide) -> None:
         self.name, self.stage, self.ledger = name, stage, ledger
-        migrating.add(name)
-        self._mesh = mesh
-        self._marks = mesh.open_sibling("migration", codec="msgpack")
+        marks.migrating.update([name, f"{name} (migration)", f"{name} (shadow)"])
+        self._mesh, self.witnesses = mesh, Witnesses(mesh, ledger.make_key())
         self._unanswered: WeakKeyDictionary[Cache, int] = WeakKeyDictionary()
         self.after_fork_in_child()
         watch_forks(self)
@@ -74,7 +65,7 @@ class Monitor:
         self._lock, self._report_lock = CooperativeLock(), CooperativeLock()
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
-        self._jobs: deque[tuple[Callable[[], bool | None], int]] = deque()
+        self._jobs: deque[tuple[Callable[[], object], int]] = deque()
         self._queued_keys = 0
         self._published: Counts = {}
         self._process: Process | None = None
@@ -108,11 +99,11 @@ class Monitor:
         for thread in threads:
             thread.join(_STOP_TIMEOUT)
 
-    def log(self, level: int, message: str, *arguments: object) -> None:
-        """Log a message, unless it was logged in the last minute."""
+    def log(self, level: int, message: str, error: Exception | None = None) -> None:
+        """Log a message, with an *error* for its `%s`, at most once a minute."""
         if (now := monotonic()) >= self._quiet_until.get(message, 0):
             self._quiet_until[message] = now + _LOG_INTERVAL
-            text = message % arguments
+            text = message % describe_error(error) if error else message
             _log.log(level, "cache %r in %s: %s", self.name, self.stage, text)
 
     def record_unsupported(self, call: str) -> None:
@@ -145,7 +136,7 @@ class Monitor:
 
     # --- jobs --------------------------------------------------------------------
 
-    def submit(self, job: Callable[[], bool | None], keys: int) -> None:
+    def submit(self, job: Callable[[], object], keys: int) -> None:
         """Queue a job for some keys, or drop it. It runs again if it returns False."""
         if self._queued_keys + keys > MAX_QUEUED_KEYS:
             self.figures.count("dropped", self.stage)
@@ -158,7 +149,8 @@ class Monitor:
         mark_at = 0.0
         while not stopping.wait(JOB_INTERVAL):
             if self._runtime is None:
-                self._attempt(self._attach)
+                # Start the node, so that the reports can name its host.
+                self._runtime = self._attempt(self._mesh.attach)
             elif monotonic() >= mark_at:
                 mark_at = self._update_mark()
             while self._jobs and not stopping.is_set():
@@ -168,30 +160,26 @@ class Monitor:
                     break
                 self._queued_keys -= keys
 
-    def _attach(self) -> None:
-        """Start the node, so that the reports can name its host."""
-        self._runtime = self._marks.attach()
-
     def _update_mark(self) -> float:
         """Tell plain backends whether Redis answers; return when to do that next."""
-        mesh, attach = self._mesh, self._marks.attach
-        if self.stage is not Stage.MESH_FIRST:
-            self._attempt(lambda: mark_stage(mesh.cache.region, attach(), self.stage))
-            return monotonic() + MARK_SECONDS / 2
-        if self._reply is None or self._reply.running != [Stage.MESH_FIRST]:
+        text = "" if self.stage is Stage.MESH_FIRST else self.stage
+        if not text and (self._reply is None or self._reply.running != [self.stage]):
             return 0.0
-        self._attempt(lambda: remove_mark(mesh.cache.region, attach()))
-        return NEVER
+        self._attempt(lambda: marks.write_mark(*self.locate(), marks.STAGE, text))
+        return monotonic() + marks.MARK_SECONDS / 2 if text else NEVER
 
-    def _attempt(self, job: Callable[[], bool | None]) -> bool | None:
+    def locate(self) -> tuple[Region, Runtime]:
+        """Return what `stage_marks` needs to know about this cache."""
+        return self._mesh.cache.region, self._mesh.attach()
+
+    def _attempt(self, job: Callable[[], Any]) -> Any:
         try:
-            return job()
-        except NodeClosed:  # The worker is exiting.
-            return None
+            with suppress(NodeClosed):  # The worker is exiting.
+                return job()
         except Exception as error:  # noqa: BLE001 - the thread must go on
             self.figures.count("failures", MESH)
-            self.log(logging.WARNING, "meshcache failed in the background: %r", error)
-            return None
+            self.log(logging.WARNING, "meshcache failed in the background: %s", error)
+        return None
 
     # --- reports -----------------------------------------------------------------
 
@@ -201,7 +189,7 @@ class Monitor:
             try:
                 self.report(is_last=is_last)
             except Exception as error:  # noqa: BLE001 - the thread must go on
-                self.log(logging.WARNING, "could not report to Redis: %r", error)
+                self.log(logging.WARNING, "could not report to Redis: %s", error)
             if is_last:
                 return
             stopping.wait(REPORT_INTERVAL)
@@ -215,12 +203,12 @@ class Monitor:
             process = None if is_last else self._describe_process()
             reply = self.ledger.report(self.stage, self._process, process, new)
             self._published, self._process, self._reply = counts, process, reply
-        state = reply.state if is_last else self.recover_state(reply.state)
-        if mistake := find_mistake(state, self.stage, reply.running):
+        state = reply.state if is_last else self.review_state(reply.state, reply.gap)
+        if mistake := stages.find_mistake(state, self.stage, reply.running):
             self.log(logging.ERROR, mistake)
-        state = advance_state(state, self.stage, reply.running, reply.gap)
-        if state is not reply.state:
-            self.ledger.replace_state(reply.state, state)
+        following = stages.advance_state(state, self.stage, reply.running, reply.gap)
+        if following is not state:
+            self.ledger.replace_state(state, following)
 
     def _describe_process(self) -> Process:
         runtime = self._runtime
@@ -229,18 +217,24 @@ class Monitor:
         program = path.parent.name if path.stem == "__main__" else path.name
         return Process(socket.gethostname(), os.getpid(), program, host_id)
 
-    def recover_state(self, state: State) -> State:
-        """Return *state*, or what meshcache knows if Redis has lost it."""
-        is_lost = state is State.UNKNOWN and self.stage is Stage.MESH_FIRST
-        return State.MESH_ONLY if is_lost and self.is_mesh_marked() else state
-
-    def mark_mesh(self) -> None:
-        """Record in meshcache that it has had all of the site's entries."""
-        self._marks.cache.set(self.ledger.make_key(), True, None)
-
-    def is_mesh_marked(self) -> bool:
-        """Return whether this cluster has the record of `mark_mesh`."""
-        return self.ledger.make_key() in self._marks.cache
+    def review_state(self, state: State, gap: float) -> State:
+        """Return *state*, or record and return that Redis may have missed writes."""
+        is_first, witnesses = self.stage is Stage.MESH_FIRST, self.witnesses
+        has_arrived = state is State.SYNCED_TO_REDIS
+        is_late = has_arrived and is_first and gap > stages.MAX_GAP_SECONDS
+        if state is State.UNKNOWN and is_first and not witnesses.show_loss():
+            cause = "Redis has lost the migration's records"
+        elif not has_arrived and not (is_first and state is State.SYNCED_TO_MESH):
+            return state
+        elif self._attempt(lambda: marks.read_mark(*self.locate(), marks.ALONE)):
+            cause = "a process has run on meshcache alone"
+        elif is_late and self._attempt(witnesses.show_loss) is not False:
+            # One may have run alone meanwhile, and its mark be lost too.
+            cause = f"no process was in a stage for {gap:,.0f} s"
+        else:
+            return state
+        self.ledger.replace_state(state, State.MESH_ONLY, cause)
+        return State.MESH_ONLY
 
 
 def _read_unanswered(cache: Cache) -> int:

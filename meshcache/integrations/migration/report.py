@@ -11,48 +11,29 @@ from math import ceil
 from typing import Final, final
 
 from meshcache.errors import SerializationError
-from meshcache.integrations.migration.comparison import (
-    Comparison,
-    Outcome,
-    Scope,
-    wait_until_settled,
-)
-from meshcache.integrations.migration.figures import (
-    Counts,
-    find_percentile,
-    list_durations,
-    select_counts,
-)
+from meshcache.integrations.migration import figures, sides, stages, sync
+from meshcache.integrations.migration.comparison import Comparison, Outcome
+from meshcache.integrations.migration.figures import Counts, select_counts
 from meshcache.integrations.migration.mirror import FAILURES, Mirror
 from meshcache.integrations.migration.shadow import SESSION_MARK, Shadow
-from meshcache.integrations.migration.sides import UNREADABLE, Side, split_to_fit
-from meshcache.integrations.migration.stages import (
-    AFTER_SYNC,
-    MESH,
-    REDIS,
-    Refused,
-    Stage,
-)
-from meshcache.integrations.migration.sync import (
-    Print,
-    Progress,
-    Target,
-    check_scope,
-    count_evictions,
-    count_things,
-    describe_outcomes,
-    describe_strangers,
-    find_processes,
-    list_site_problems,
-)
+from meshcache.integrations.migration.sides import Scope, Side
+from meshcache.integrations.migration.stages import MESH, REDIS, Refused, Stage, State
+from meshcache.integrations.migration.sync import Print, Progress, Target, count_things
 
 HELP: Final = "Compare Redis with meshcache, and say whether the next step is safe."
-BACK_HELP: Final = "Judge the next step back to Redis."
-RESET_HELP: Final = "Start the figures again, instead of reporting them."
+FLAGS: Final = {
+    "back": "Judge the next step back to Redis.",
+    "reset": "Start the figures again, instead of reporting them.",
+}
 
 _STEPS: Final = ("Redis alone", *Stage, "meshcache alone")
+_LAST_ADVICE: Final = (
+    "If a process still uses Redis alone, or meshcache evicts keys, deploy redis-first "
+    "everywhere and run meshcache_sync. If Redis has missed writes, run it here"
+)
 _MAX_NAMED: Final = 5
 _MAX_FAILURE_SHARE: Final = 0.01
+_LATELY_SECONDS: Final = 86_400
 _MB: Final = 1_000_000
 # The estimate of docs/how-to/memory.md.
 _ENTRY_OVERHEAD: Final = 32
@@ -62,9 +43,7 @@ _TABLE_BYTES: Final = 2 * _MB
 _VALUES_PER_STORE: Final = 8
 
 
-def run_report(
-    targets: Sequence[Target], write: Print, *, back: bool, reset: bool
-) -> None:
+def run(targets: Sequence[Target], write: Print, *, back: bool, reset: bool) -> None:
     """Print the report of each cache, and whether its next step is safe.
 
     Raises:
@@ -75,7 +54,9 @@ def run_report(
             try:
                 target.pair.monitor.ledger.reset_counts(target.pair.monitor.stage)
             except FAILURES as error:
-                raise Refused(f"{target.label}: Redis failed: {error!r}") from error
+                raise Refused(
+                    f"{target.label}: {stages.describe_error(error)}"
+                ) from error
             write(f"{target.label}: the figures start again.")
         return
     reports = [_Report(target, write, back=back) for target in targets]
@@ -141,12 +122,14 @@ class _Report:
             scope = self._target.find_scope()
             if not self._is_back:
                 self._report_entries(scope)
-            if isinstance(self.pair, Mirror) and self._next in AFTER_SYNC:
+            if isinstance(self.pair, Mirror) and self._next != _STEPS[0]:
                 self.problems += self._compare(self.pair, scope)
         except Refused as error:
             self.problems.append(str(error))
         except FAILURES as error:
-            self.problems.append(f"the report was stopped by {error!r}")
+            self.problems.append(
+                f"the report was stopped by {stages.describe_error(error)}"
+            )
 
     def print_verdict(self) -> None:
         """Print whether the next step is safe, and if not, why."""
@@ -159,16 +142,18 @@ class _Report:
 
     def _report_site(self) -> None:
         pair, write = self.pair, self._write
-        processes = find_processes(pair, write)
-        self.hosts = len(wait_until_settled(pair.mesh))
+        processes = sync.find_processes(pair, write)
+        self.hosts = len(pair.mesh.wait_until_settled())
         for stage, count in Counter(processes.values()).items():
             names = sorted({p.program for p in processes if processes[p] is stage})
             listed = ", ".join(map(repr, names[:_MAX_NAMED]))
             write(f"  {count_things(count, 'process')} in {stage}: {listed}")
         if not processes:
             write("  No running process has used this cache.")
-        self.problems += filter(None, [describe_strangers(pair, processes)])
-        self.problems += list_site_problems(pair, processes)
+        self.problems += filter(None, [sync.describe_strangers(pair, processes)])
+        self.problems += sync.list_site_problems(pair, processes)
+        for stage in sorted({*Stage} - {self._stage, *processes.values()}):
+            self._report_ended_stage(stage)
         if counts := pair.monitor.ledger.read_counts(self._stage):
             seconds = int(pair.monitor.ledger.read_time()) - counts["since"]
             share = pair.sample if isinstance(pair, Shadow) else 1
@@ -177,6 +162,23 @@ class _Report:
             for line in _format_table(counts):
                 write(line)
             self._report_incidents(counts)
+
+    def _report_ended_stage(self, stage: Stage) -> None:
+        """Name a stage that has reported lately. A job shows only while it runs."""
+        ledger = self.pair.monitor.ledger
+        seen = ledger.read_number(stage)
+        if (age := int(ledger.read_time() - seen)) > _LATELY_SECONDS:
+            return
+        text = f"{stage} last reported {timedelta(seconds=age)} ago"
+        self._write(f"  {text}.")
+        is_last_step = self._next not in stages.AFTER_SYNC and isinstance(
+            self.pair, Mirror
+        )
+        if is_last_step and seen > ledger.read_number("sole since") > 0:
+            self.problems.append(
+                f"{text}, after the deploy had ended. Deploy {self._stage} to "
+                "scheduled jobs too, and run meshcache_report --reset"
+            )
 
     def _report_incidents(self, counts: Counts) -> None:
         write = self._write
@@ -192,7 +194,8 @@ class _Report:
             listed = ", ".join(f"{name} ({count:,})" for name, count in unsupported)
             self.problems.append(
                 f"the site makes calls that meshcache lacks: {listed}. Move them to a "
-                "cache that stays on Redis, and run meshcache_report --reset"
+                "cache that stays on Redis, or do without the subclass that changes "
+                "them, and run meshcache_report --reset"
             )
         failures = counts.get(f"failures|{MESH}", 0)
         calls = sum(select_counts(counts, "calls", MESH).values())
@@ -208,7 +211,9 @@ class _Report:
         pair, progress = self.pair, Progress(self._write)
         side = pair.first if isinstance(pair, Mirror) else pair.redis
         for page in side.scan(scope.pattern):
-            split_to_fit(partial(self._measure, side), [*filter(scope.is_mine, page)])
+            sides.split_to_fit(
+                partial(self._measure, side), [*filter(scope.is_mine, page)]
+            )
             progress(len(page))
         self.has_sizes = True
         self._write(
@@ -228,7 +233,7 @@ class _Report:
         limit = mesh.cache.node.config.max_value_bytes
         overhead = len(mesh.cache.name) + _ENTRY_OVERHEAD
         for key, entry in side.read(keys).items():
-            if entry is UNREADABLE:
+            if entry is sides.UNREADABLE:
                 continue
             self._entries += 1
             try:
@@ -248,36 +253,52 @@ class _Report:
             self._named.append(f"{name} ({reason})")
 
     def _compare(self, mirror: Mirror, scope: Scope) -> Iterator[str]:
-        """Yield what keeps the second cache from answering."""
-        ledger, first = mirror.monitor.ledger, mirror.first.name
+        """Yield what keeps the cache of the next step from answering."""
+        state, cause = mirror.monitor.ledger.read_state()
+        is_leaving, write = self._next == _STEPS[-1], self._write
+        is_lost = mirror.monitor.witnesses.show_loss()
         if unfinished := mirror.mutexes.count_expired():
-            self._write(
+            write(
                 f"  {count_things(unfinished, 'write')} may have reached only one "
                 "cache, because a process was killed or is stalled."
             )
-        if ledger.read_state() not in AFTER_SYNC.values():
+        is_synced = state in stages.AFTER_SYNC.values()
+        if mirror.first is mirror.mesh and not is_synced and state != State.MESH_ONLY:
+            return  # A step was skipped, which is a problem already.
+        if is_lost and (is_leaving or not is_synced):
+            sync.check_for_loss(mirror)
+        if not is_synced and self._is_back:
+            yield f"Redis may have missed writes: {cause}. Run meshcache_sync"
+        elif not is_synced and not is_leaving:
             yield "meshcache_sync has not run since every process was in this stage"
-            return
-        counts = Comparison(mirror, scope, Progress(self._write), repairs=False).run()
-        self._write(describe_outcomes(mirror, counts))
-        check_scope(self._target, counts)
-        unequal = counts[Outcome.MISSING] + counts[Outcome.DIFFERENT]
-        if (
-            counts[Outcome.LEFTOVER]
-            and count_evictions(mirror) > ledger.read_evictions()
-        ):
-            self._write(
-                f"  {first} evicts keys, so those that it lacks are not held against "
-                "the step."
+        elif is_lost and not self._is_back:
+            yield "meshcache has lost entries since the last sync. Run meshcache_sync"
+        elif unequal := self._count_unequal(mirror, scope, unfinished, is_lost=is_lost):
+            advice = (
+                "Run meshcache_sync. If they then differ again, a process still uses "
+                f"{mirror.first.name} alone, or {mirror.second.name} evicts keys"
             )
-        else:
-            unequal += counts[Outcome.LEFTOVER]
-        if unequal:
-            yield (
-                f"the caches differ in {count_things(unequal, 'key')}. Run "
-                "meshcache_sync. If they then differ again, a process still uses "
-                f"{first} alone, or {mirror.second.name} evicts keys"
-            )
+            advice = sync.CHOICE if is_lost else _LAST_ADVICE if is_leaving else advice
+            yield f"the caches differ in {count_things(unequal, 'key')}. {advice}"
+        elif self._is_back:
+            write("  Redis has had every write, so going back needs no sync.")
+
+    def _count_unequal(
+        self, mirror: Mirror, scope: Scope, unfinished: int, *, is_lost: bool
+    ) -> int:
+        """Compare the caches; return how many differences count against the step."""
+        comparison = Comparison(mirror, scope, Progress(self._write))
+        counts = sync.compare(self._target, comparison, self._write)
+        first, second = mirror.first.name, mirror.second.name
+        unequal, evicting = counts[Outcome.DIFFERENT], sync.list_evicting(mirror)
+        for side, outcome in (first, Outcome.LEFTOVER), (second, Outcome.MISSING):
+            has_dropped = side in evicting or (side == MESH and is_lost)
+            if counts[outcome] and has_dropped and (side == REDIS or self._is_back):
+                self._write(f"  {side} has lost or evicted keys, as a cache may.")
+            else:
+                unequal += counts[outcome]
+        # A host that dies leaves writes that it never confirmed, and no sync can help.
+        return max(0, unequal - unfinished * is_lost)
 
 
 def _format_table(counts: Counts) -> Iterator[str]:
@@ -292,10 +313,10 @@ def _format_column(counts: Counts, side: str) -> dict[str, str]:
     keys = hits + counts.get(f"misses|{side}", 0)
     column = {"hit ratio": f"{100 * hits / keys:.1f} %" if keys else "-"}
     for operation in ("read", "write"):
-        durations = list_durations(counts, side, operation)
+        durations = figures.list_durations(counts, side, operation)
         column[f"{operation}s"] = f"{sum(count for _, count in durations):,}"
         for percent in (50, 99):
-            seconds = find_percentile(durations, percent)
+            seconds = figures.find_percentile(durations, percent)
             text = "-" if seconds is None else f"{1000 * seconds:,.3f} ms"
             column[f"{operation} p{percent}"] = text
     return column | {"failures": f"{counts.get(f'failures|{side}', 0):,}"}

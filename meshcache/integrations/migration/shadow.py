@@ -17,18 +17,14 @@ from redis import RedisError
 
 from meshcache.errors import ConfigError
 from meshcache.integrations.keys import delete_keys, shorten_key
+from meshcache.integrations.migration import sides
 from meshcache.integrations.migration.mirror import FAILURES, Effect, Result
 from meshcache.integrations.migration.monitor import Monitor
-from meshcache.integrations.migration.sides import (
-    MeshSide,
-    RedisSide,
-    split_keys,
-    split_to_fit,
-    store_entries,
-)
+from meshcache.integrations.migration.sides import MeshSide, RedisSide, split_to_fit
 from meshcache.integrations.migration.stages import MESH, REDIS, Stage
 
 DEFAULT_SAMPLE: Final = 0.1
+SUFFIX: Final = " (shadow)"
 SESSION_MARK: Final = "django.contrib.sessions.cache"
 """What the keys of Django's `cache` and `cached_db` session engines contain."""
 
@@ -56,8 +52,8 @@ class Shadow:
         self, monitor: Monitor, redis: RedisSide, mesh: MeshSide, sample: float
     ) -> None:
         self.monitor, self.redis, self.mesh, self.sample = monitor, redis, mesh, sample
-        self._shadow = mesh.open_sibling(Stage.SHADOW)
-        self._direct = mesh.open_sibling(Stage.SHADOW, near_ttl=0)
+        self._shadow = mesh.reopen(SUFFIX)
+        self._direct = mesh.reopen(SUFFIX, near_ttl=0)
         self._limit = int(sample * 2**32)
 
     def normalize(self, value: Any) -> Any:
@@ -97,6 +93,7 @@ class Shadow:
         keys: Sequence[str],
         call: Callable[[], Result],
         describe: Callable[[Result], Effect],
+        **_: bool,
     ) -> Result:
         """Make a *call* that writes *keys* in Redis."""
         if not (sampled := self._select(keys)):
@@ -107,17 +104,19 @@ class Shadow:
             self.monitor.submit(partial(self._follow_write, sampled), len(sampled))
         return result
 
-    def follow_delete(self, pattern: str | None) -> None:
-        """Have the keys that match a glob pattern deleted, or all keys."""
+    def delete_pattern(self, pattern: str, delete_in_redis: Callable[[], Any]) -> Any:
+        """Delete the keys that match a glob pattern."""
+        self.follow_delete(pattern)
+        return delete_in_redis()
 
-        def delete() -> None:
-            if pattern is None:
-                self._shadow.cache.clear()
-            else:
-                delete_keys(self._shadow.cache, pattern)
+    def clear(self, _: object, clear_redis: Callable[[], Any]) -> Any:
+        """Delete all keys."""
+        return self.delete_pattern("*", clear_redis)
 
+    def follow_delete(self, pattern: str) -> None:
+        """Have the keys that match a glob pattern deleted from meshcache."""
         self.monitor.start()
-        self.monitor.submit(delete, 1)
+        self.monitor.submit(lambda: delete_keys(self._shadow.cache, pattern), 1)
 
     def _follow_read(self, keys: list[str], hits: set[str]) -> None:
         side = self._direct if SESSION_MARK in keys[0] else self._shadow
@@ -137,7 +136,7 @@ class Shadow:
             self._follow_write(missed)
 
     def _follow_write(self, keys: list[str]) -> None:
-        for batch in split_keys(keys):
+        for batch in sides.split_keys(keys):
             split_to_fit(self._copy, batch)
 
     def _copy(self, keys: Sequence[str]) -> None:
@@ -149,6 +148,6 @@ class Shadow:
             return
         self._shadow.attach()
         began = perf_counter()
-        if refused := store_entries(self._shadow, keys, entries):
+        if refused := sides.store_entries(self._shadow, keys, entries):
             figures.count("refused", MESH, by=len(refused))
         figures.record_call(MESH, "write", perf_counter() - began)

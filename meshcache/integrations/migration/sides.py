@@ -7,28 +7,22 @@ that took silence for a miss would delete the key from the other cache.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from math import ceil
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
+from meshcache import errors
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.blocks import join_parts
 from meshcache.codec.envelope import read_metadata
-from meshcache.errors import (
-    KeyMissing,
-    NodeClosed,
-    NotANumber,
-    PeerUnavailable,
-    SerializationError,
-    ValueTooLarge,
-)
 from meshcache.integrations.backends import create_cache
 from meshcache.integrations.keys import escape_glob, find_keys, shorten_key
 from meshcache.integrations.migration.connections import Script
-from meshcache.integrations.migration.stages import MESH, REDIS
+from meshcache.integrations.migration.stages import MESH, REDIS, Refused
 from meshcache.interrupts import is_interrupt
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.reads import classify
@@ -38,6 +32,7 @@ from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.operations.writes import write_many
 from meshcache.results import UNANSWERED, ReadResult, Tier, Unreached
+from meshcache.runtime.readiness import is_settled
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Status, Verb
 
@@ -47,6 +42,7 @@ Entry: TypeAlias = tuple[Any, float]
 UNREADABLE: Final[Entry] = (object(), NEVER)
 """What a key holds if that is not a value of this cache, such as a lock or a list."""
 
+SETTLE_TIMEOUT: Final = 60.0
 BATCH_KEYS: Final = 1000
 BATCH_BYTES: Final = 8_000_000
 RECORD_PREFIX: Final = "meshcache-migration:"
@@ -84,6 +80,20 @@ _DELETE: Final = "return redis.call('DEL', unpack(KEYS))"
 _NO_KEY: Final = -2
 
 
+class Scope(NamedTuple):
+    """Which keys are a cache's.
+
+    Attributes:
+        pattern: a glob that matches at least its keys.
+        is_mine: whether a key is the cache's.
+        is_neighbour: whether a key in meshcache belongs to another alias or prefix.
+    """
+
+    pattern: str
+    is_mine: Callable[[str], bool]
+    is_neighbour: Callable[[str], bool] = lambda _: False
+
+
 class BatchTooLarge(Exception):
     """The values of several keys exceed `BATCH_BYTES`; see `split_to_fit`."""
 
@@ -97,13 +107,21 @@ def split_to_fit(work: Callable[[Sequence[str]], object], keys: Sequence[str]) -
         split_to_fit(work, part)
 
 
-def split_keys(
-    keys: Sequence[str] | Iterator[str], size: int = BATCH_KEYS
-) -> Iterator[list[str]]:
+def split_keys(keys: Iterable[str], size: int = BATCH_KEYS) -> Iterator[list[str]]:
     """Yield *keys* in batches."""
     rest = iter(keys)
     while batch := [*islice(rest, size)]:
         yield batch
+
+
+def _attempt(convert: Callable[[Any], Any], value: Any) -> Any:
+    """Return what a serializer makes of *value*, or `UNREADABLE`."""
+    try:
+        return convert(value)
+    except Exception as error:  # A serializer may raise anything.
+        if is_interrupt(error):
+            raise
+        return UNREADABLE
 
 
 @final
@@ -127,18 +145,14 @@ class RedisSide:
         prefix: str = "",
     ) -> None:
         self.client, self.prefix = client, prefix
+        options = client.connection_pool.connection_kwargs
+        self.timeout: float = options.get("socket_timeout") or NEVER
         self._encode, self._decode = encode, decode
         self._read = Script(client, _READ)
         self._write = Script(client, _WRITE)
         self._delete = Script(client, _DELETE)
         self._increment = Script(client, _INCREMENT)
-        try:
-            probe = {1: ()}
-            self._is_exact = decode(encode(probe)) == probe
-        except Exception as error:  # A serializer may raise anything.
-            if is_interrupt(error):
-                raise
-            self._is_exact = False
+        self._is_exact = _attempt(lambda v: decode(encode(v)), {1: ()}) == {1: ()}
 
     def normalize(self, value: Any) -> Any:
         """Return *value* as Redis would return it: JSON makes a list of a tuple."""
@@ -148,9 +162,7 @@ class RedisSide:
 
     def can_store(self, value: Any) -> bool:
         """Return whether the serializer accepts *value*."""
-        with suppress(Exception):
-            return self._encode(value) is not None
-        return False
+        return _attempt(self._encode, value) is not UNREADABLE
 
     def shares_database(self, other: Any) -> bool:
         """Return whether another client has this database, whatever its address."""
@@ -180,17 +192,13 @@ class RedisSide:
 
     def read(self, keys: Sequence[str]) -> dict[str, Entry]:
         """Return the entries of the keys that exist."""
-        now, entries, decode = monotonic(), {}, self._decode
+        now, entries = monotonic(), {}
         if not (reply := self._read(self.add_prefix(keys), [BATCH_BYTES])):
             raise BatchTooLarge
         for key, data, left in zip(keys, *reply, strict=True):
-            if data is not None:
-                try:
-                    entries[key] = decode(data), NEVER if left < 0 else now + left / 1e3
-                except Exception as error:  # A serializer may raise anything.
-                    if is_interrupt(error):
-                        raise
-                    entries[key] = UNREADABLE
+            value = UNREADABLE if data is None else _attempt(self._decode, data)
+            if value is not UNREADABLE:
+                entries[key] = value, NEVER if left < 0 else now + left / 1e3
             elif left != _NO_KEY:
                 entries[key] = UNREADABLE
         return entries
@@ -201,13 +209,11 @@ class RedisSide:
         arguments: list[Any] = []
         for key, (value, expires) in entries.items():
             left = 0 if expires == NEVER else max(1, ceil((expires - now) * 1000))
-            try:
-                arguments += self._encode(value), left
-                keys.append(key)
-            except Exception as error:  # A serializer may raise anything.
-                if is_interrupt(error):
-                    raise
+            if (data := _attempt(self._encode, value)) is UNREADABLE:
                 refused.append(key)
+            else:
+                arguments += data, left
+                keys.append(key)
         if keys:
             self._write(self.add_prefix(keys), arguments)
         self.delete(refused)
@@ -245,12 +251,8 @@ class MeshSide:
             self._cache = self._open_cache()
         return self._cache
 
-    def open_sibling(self, suffix: str, **overrides: Any) -> MeshSide:
-        """Return a cache with the same options, which no backend ever reads."""
-        return self.reopen(f" ({suffix})", **overrides)
-
     def reopen(self, suffix: str = "", **overrides: Any) -> MeshSide:
-        """Return this cache with other options."""
+        """Return this cache with other options, or with a *suffix* a private one."""
 
         def open_cache() -> Cache:
             options = self.cache._made_by.keywords | {"reserve": None} | overrides  # noqa: SLF001
@@ -261,8 +263,20 @@ class MeshSide:
     def attach(self) -> Runtime:
         """Return the runtime, which starts the node as any use of a cache does."""
         if (runtime := self.cache.region.attached()) is None:
-            raise NodeClosed("the node is stopped, or MESHCACHE_DISABLE is set")
+            raise errors.NodeClosed("the node is stopped, or MESHCACHE_DISABLE is set")
         return runtime
+
+    def wait_until_settled(self) -> set[bytes]:
+        """Wait until no keys move to or from this host; return the keys' owners."""
+        runtime, end = self.attach(), monotonic() + SETTLE_TIMEOUT
+        while not (is_settled(runtime) and runtime.table.members):
+            if monotonic() > end:
+                raise Refused(
+                    f"the cluster has not settled in {SETTLE_TIMEOUT:g} s. Let the "
+                    "deploy end, or run `meshcache doctor`"
+                )
+            time.sleep(0.05)
+        return {member.host_id for member in runtime.table.members}
 
     def scan(self, pattern: str) -> Iterator[list[str]]:
         """Yield batches of the keys that match a glob pattern, some maybe twice."""
@@ -292,7 +306,7 @@ class MeshSide:
 
         subject, timeout = Subject("read", region.name), region.outage_timeout
         if not run(runtime, wait_until_caught_up(runtime, subject, timeout)):
-            raise PeerUnavailable("this host has not caught up after a pause")
+            raise errors.PeerUnavailable("this host has not caught up after a pause")
         now = monotonic()
         for key in keys:
             full, hashed = region.locate_key(runtime, shorten_key(cache, key))
@@ -315,7 +329,7 @@ class MeshSide:
         )
         results = dict(zip(remote, run(runtime, steps), strict=True))
         if any(got is UNANSWERED for got in results.values()):
-            raise PeerUnavailable("a host did not answer a read")
+            raise errors.PeerUnavailable("a host did not answer a read")
         return found | {key: got for key, got in results.items() if got}
 
     def keeps_name(self, key: str) -> bool:
@@ -324,7 +338,7 @@ class MeshSide:
 
     def can_store(self, value: Any) -> bool:
         """Return whether *value* can be serialized, and is within the size limit."""
-        with suppress(SerializationError, ValueTooLarge):
+        with suppress(errors.SerializationError, errors.ValueTooLarge):
             return self.measure(value) <= self.cache.node.config.max_value_bytes
         return False
 
@@ -344,7 +358,7 @@ class MeshSide:
                     is_done = cache.set(shorten_key(cache, key), value, ttl)
                     continue
                 parts, ttl_ms = region.encode_value(runtime, b"", value, ttl)
-            except (ValueTooLarge, SerializationError):
+            except (errors.ValueTooLarge, errors.SerializationError):
                 refused.append(key)
                 continue
             names.append(shorten_key(cache, key))
@@ -359,7 +373,7 @@ class MeshSide:
             )
         self.delete(refused)
         if not is_done:
-            raise PeerUnavailable("a host did not confirm a write")
+            raise errors.PeerUnavailable("a host did not confirm a write")
         return refused
 
     def delete(self, keys: Sequence[str]) -> int:
@@ -371,7 +385,7 @@ class MeshSide:
 
     def increment(self, key: str, delta: int) -> int | None:
         """Add to a counter and return the sum; None if there is no such counter."""
-        with suppress(KeyMissing, NotANumber, ValueTooLarge):
+        with suppress(errors.KeyMissing, errors.NotANumber, errors.ValueTooLarge):
             return self.cache.incr(shorten_key(self.cache, key), delta, initial=None)
         return None
 

@@ -28,7 +28,11 @@ class Stage(StrEnum):
 
 
 class State(StrEnum):
-    """Which caches have had all writes. It decides messages, but never an answer."""
+    """Which caches have had all writes. It decides messages, but never an answer.
+
+    In the synced states both have, and the name tells which middle deploy comes next.
+    Processes of other releases read these values.
+    """
 
     UNKNOWN = ""
     REDIS_ONLY = "redis"
@@ -41,6 +45,11 @@ AFTER_SYNC: Final = {
     Stage.REDIS_FIRST: State.SYNCED_TO_MESH,
     Stage.MESH_FIRST: State.SYNCED_TO_REDIS,
 }
+
+
+def describe_error(error: object) -> str:
+    """Return an error with its reason, which redis-py leaves out of its `repr`."""
+    return f"{type(error).__name__} ({str(error).rstrip('.')})"
 
 
 def parse_stage(value: object, setting: str) -> Stage:
@@ -58,19 +67,20 @@ def advance_state(
 ) -> State:
     """Return the state after a process in *stage* has reported.
 
-    Args:
-        state: the state so far.
-        stage: the stage of that process.
-        running: the stages of all live processes.
-        gap: the seconds since any process last reported.
+    *running* has the stages of all live processes, and *gap* the seconds since any of
+    them last reported. `Monitor.review_state` finds the writes that Redis has missed.
     """
-    own = State.MESH_ONLY if stage is Stage.MESH_FIRST else State.REDIS_ONLY
-    if stage is Stage.SHADOW or (state, stage) == (State.UNKNOWN, Stage.REDIS_FIRST):
-        return own
-    if state is AFTER_SYNC[stage]:
-        return own if gap > MAX_GAP_SECONDS else state
-    # The middle deploy has ended, so the next one may stop writing the other cache.
-    return own if state in AFTER_SYNC.values() and {*running} <= {stage} else state
+    if stage is Stage.MESH_FIRST:
+        has_arrived = state is State.SYNCED_TO_MESH and {*running} <= {stage}
+        return State.SYNCED_TO_REDIS if has_arrived else state
+    # Nothing shows a process on Redis alone, so assume one wherever it may have run.
+    may_have_left = {
+        State.UNKNOWN: True,
+        State.SYNCED_TO_MESH: gap > MAX_GAP_SECONDS,
+        State.SYNCED_TO_REDIS: {*running} <= {stage},
+    }
+    is_behind = stage is Stage.SHADOW or may_have_left.get(state)
+    return State.REDIS_ONLY if is_behind else state
 
 
 def find_mistake(state: State, stage: Stage, running: Collection[Stage]) -> str | None:
@@ -83,23 +93,15 @@ def find_mistake(state: State, stage: Stage, running: Collection[Stage]) -> str 
         )
     if stage is not Stage.MESH_FIRST and state is State.MESH_ONLY:
         return (
-            "Redis answers, but meshcache_sync has not run since meshcache did, so "
-            "Redis may have old values. If the site comes from meshcache, deploy "
-            "mesh-first and run meshcache_sync. If it has run on Redis alone since "
-            "then, run meshcache_sync --force in redis-first"
+            "Redis answers, but it has missed writes, so Redis may have old values. If "
+            "the site comes from meshcache, deploy mesh-first and run meshcache_sync. "
+            "To keep what Redis has instead, run meshcache_sync --force in redis-first"
         )
-    if stage is Stage.MESH_FIRST and state is State.REDIS_ONLY:
+    if stage is Stage.MESH_FIRST and state in {State.REDIS_ONLY, State.UNKNOWN}:
         return (
-            "meshcache answers, but meshcache_sync has not run since Redis alone was "
-            "written, so meshcache may lack sessions or have old values. Deploy "
-            "redis-first and run meshcache_sync. To keep what meshcache has instead, "
-            "run meshcache_sync --force in mesh-first"
-        )
-    if stage is Stage.MESH_FIRST and state is State.UNKNOWN:
-        return (
-            "meshcache answers, but there is no record of a sync. If the site comes "
-            "from Redis, it has skipped a stage: deploy redis-first and run "
-            "meshcache_sync. If it is going back from meshcache alone, run "
-            "meshcache_sync --force once every process is in mesh-first"
+            "meshcache answers, but meshcache_sync has not run, so meshcache may lack "
+            "sessions or have old values. If the site comes from Redis, it has skipped "
+            "a stage: deploy redis-first and run meshcache_sync. To keep what "
+            "meshcache has instead, run meshcache_sync --force in mesh-first"
         )
     return None

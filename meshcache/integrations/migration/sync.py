@@ -6,35 +6,35 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, TypeAlias, cast, final
 
 from redis import ResponseError
 
 from meshcache.clock import monotonic
-from meshcache.integrations.migration.comparison import (
-    UNEQUAL,
-    Comparison,
-    Outcome,
-    Scope,
-    wait_until_settled,
-)
+from meshcache.integrations.migration import stages
+from meshcache.integrations.migration.comparison import UNEQUAL, Comparison, Outcome
 from meshcache.integrations.migration.ledger import SILENCE_SECONDS, Process
 from meshcache.integrations.migration.mirror import FAILURES, Mirror
-from meshcache.integrations.migration.shadow import Shadow
-from meshcache.integrations.migration.stages import (
-    AFTER_SYNC,
-    Refused,
-    Stage,
-    find_mistake,
-)
-from meshcache.model import State as MemberState
+from meshcache.integrations.migration.shadow import SUFFIX, Shadow
+from meshcache.integrations.migration.sides import Scope
+from meshcache.integrations.migration.stages import MESH, REDIS, Refused, Stage
+from meshcache.integrations.stage_marks import ALONE, write_mark
+from meshcache.model import State
 from meshcache.nodes import Node
 
 Print: TypeAlias = Callable[[str], object]
 
 HELP: Final = "Copy the cache that answers to the other one, so that both are equal."
-CHECK_HELP: Final = "Only count the differences, and fail if there are any."
-FORCE_HELP: Final = "Copy even if the stages were not taken in order."
+FLAGS: Final = {
+    "check": "Only count the differences, and fail if there are any.",
+    "force": "Copy even if a stage was skipped, or meshcache has lost entries.",
+}
+CHOICE: Final = (
+    "meshcache_sync --force deletes from Redis what meshcache lacks, so no logout is "
+    "undone. To keep what Redis has instead, with its old values, deploy redis-first "
+    "and run meshcache_sync --force there"
+)
 
 _PROGRESS_INTERVAL: Final = 2.0
 _MAX_NAMED: Final = 5
@@ -74,9 +74,7 @@ class Progress:
             self._write(f"  {self._count:,} keys read ...")
 
 
-def run_sync(
-    targets: Sequence[Target], write: Print, *, check: bool, force: bool
-) -> None:
+def run(targets: Sequence[Target], write: Print, *, check: bool, force: bool) -> None:
     """Make each cache equal on both sides, or only *check* whether it is.
 
     Raises:
@@ -89,7 +87,8 @@ def run_sync(
         except Refused as error:
             problems.append(f"{target.label}: {error}.")
         except FAILURES as error:
-            problems.append(f"{target.label}: stopped by {error!r}. Run it again.")
+            reason = stages.describe_error(error)
+            problems.append(f"{target.label}: stopped by {reason}. Run it again.")
     if problems:
         raise Refused("\n".join(problems))
     if not check:
@@ -107,22 +106,27 @@ def _sync(target: Target, write: Print, *, check: bool, force: bool) -> None:
     first, second = mirror.first.name, mirror.second.name
     if check:
         write(f"{target.label}: comparing {first} with {second}")
-        counts = Comparison(mirror, scope, Progress(write), repairs=False).run()
-        write(describe_outcomes(mirror, counts))
-        check_scope(target, counts)
+        counts = compare(target, Comparison(mirror, scope, Progress(write)), write)
         if unequal := sum(counts[each] for each in UNEQUAL):
             raise Refused(f"the caches differ in {count_things(unequal, 'key')}")
         return
-    _check_site(mirror, write, force=force)
+    processes = find_processes(mirror, write)
+    if strangers := describe_strangers(mirror, processes):
+        raise Refused(strangers)
+    if (problems := [*list_site_problems(mirror, processes)]) and not force:
+        raise Refused(problems[0])
+    protect_redis = partial(check_for_loss, mirror, is_accepted=force)
+    if monitor.witnesses.show_loss():
+        protect_redis()
     write(f"{target.label}: copying from {first} to {second}")
     began, evictions = monitor.ledger.read_time(), count_evictions(mirror)
-    mirror.mesh.open_sibling(Stage.SHADOW).cache.clear()
+    mirror.mesh.reopen(SUFFIX).cache.clear()
     mirror.mutexes.count_expired(remove=True)
-    comparison = Comparison(mirror, scope, Progress(write), repairs=True)
-    counts = comparison.run()
-    write(describe_outcomes(mirror, counts, is_repaired=True))
-    check_scope(target, counts)
-    if monitor.ledger.read_last_report(Stage.SHADOW) > began and not force:
+    write_mark(*monitor.locate(), ALONE)
+    monitor.witnesses.begin_sync()
+    comparison = Comparison(mirror, scope, Progress(write), protect_redis)
+    compare(target, comparison, write)
+    if monitor.ledger.read_number(Stage.SHADOW) > began and not force:
         raise Refused(
             "a process in shadow ran meanwhile, and wrote only Redis. Deploy this "
             "stage to scheduled jobs too, and run meshcache_sync again"
@@ -132,25 +136,32 @@ def _sync(target: Target, write: Print, *, check: bool, force: bool) -> None:
             f"{second} has already lost some of the keys, so it is probably too "
             "small; meshcache_report gives their size. Pass --force to accept misses"
         )
-    monitor.mark_mesh()
-    monitor.ledger.record_sync(AFTER_SYNC[monitor.stage], evictions)
+    monitor.witnesses.end_sync()
+    monitor.ledger.record_sync(stages.AFTER_SYNC[monitor.stage], evictions)
 
 
-def _check_site(mirror: Mirror, write: Print, *, force: bool) -> None:
-    """Refuse a sync that would not last, or would overwrite the better cache."""
-    monitor, processes = mirror.monitor, find_processes(mirror, write)
-    if strangers := describe_strangers(mirror, processes):
-        raise Refused(strangers)
-    if force:
+def check_for_loss(mirror: Mirror, *, is_accepted: bool = False) -> None:
+    """Refuse a meshcache that has lost entries which Redis may still have.
+
+    If Redis has missed writes, evictions do not count: a cache is expected to evict.
+    """
+    if is_accepted or mirror.first is mirror.redis:
         return
-    if problem := next(list_site_problems(mirror, processes), None):
-        raise Refused(problem)
-    if mirror.first is mirror.mesh and not processes and not monitor.is_mesh_marked():
+    state, cause = mirror.monitor.ledger.read_state()
+    is_complete = state in stages.AFTER_SYNC.values()
+    if mirror.monitor.witnesses.show_loss():
+        loss = "meshcache has lost entries since the last sync, or is not the site's"
+    elif is_complete and MESH in list_evicting(mirror):
+        loss = "meshcache has evicted entries since the last sync"
+    else:
+        return
+    if is_complete:
         raise Refused(
-            "no process of the site is running, and this cluster has no record of a "
-            "sync, so it may not have the site's entries. Run the command beside the "
-            "site, or pass --force to overwrite Redis anyway"
+            f"{loss}. Redis has had every write, so go back without a sync: run "
+            "meshcache_report --back, and deploy redis-first. Here, meshcache_sync "
+            "--force would delete those entries from Redis too"
         )
+    raise Refused(f"{loss}, and Redis may have missed writes: {cause}. {CHOICE}")
 
 
 def find_processes(pair: Mirror | Shadow, write: Print) -> dict[Process, Stage]:
@@ -161,7 +172,7 @@ def find_processes(pair: Mirror | Shadow, write: Print) -> dict[Process, Stage]:
     """
     monitor = pair.monitor
     ledger, has_explained = monitor.ledger, False
-    wait_until_settled(pair.mesh)
+    pair.mesh.wait_until_settled()
     if monitor.is_running:
         monitor.report()
     began, end = ledger.read_time(), monotonic() + SILENCE_SECONDS + 1
@@ -182,7 +193,7 @@ def find_processes(pair: Mirror | Shadow, write: Print) -> dict[Process, Stage]:
 
 def _list_hosts(pair: Mirror | Shadow) -> set[str]:
     members = pair.mesh.attach().members()
-    return {"", *(m.host_id.hex() for m in members if m.state is not MemberState.DEAD)}
+    return {"", *(m.host_id.hex() for m in members if m.state is not State.DEAD)}
 
 
 def describe_strangers(
@@ -202,7 +213,7 @@ def list_site_problems(
     pair: Mirror | Shadow, processes: dict[Process, Stage]
 ) -> Iterator[str]:
     """Yield a message for processes in other stages, and for a skipped step."""
-    monitor = pair.monitor
+    monitor, ledger = pair.monitor, pair.monitor.ledger
     for stage in Stage:
         others = [each for each in processes if processes[each] is stage]
         if others and stage is not monitor.stage:
@@ -210,8 +221,9 @@ def list_site_problems(
                 f"this command is in {monitor.stage}, but {stage} is the stage of "
                 f"{_name_processes(others)}. Deploy one stage to every process"
             )
-    state = monitor.recover_state(monitor.ledger.read_state())
-    if mistake := find_mistake(state, monitor.stage, processes.values()):
+    gap = ledger.read_time() - ledger.read_number("reported")
+    state = monitor.review_state(ledger.read_state()[0], gap)
+    if mistake := stages.find_mistake(state, monitor.stage, processes.values()):
         yield mistake
 
 
@@ -220,8 +232,10 @@ def _name_processes(processes: Sequence[Process]) -> str:
     return ", ".join(map(str, named)) + (f" and {more} more" if more > 0 else "")
 
 
-def check_scope(target: Target, counts: Counter[Outcome]) -> None:
-    """Refuse a cache whose keys are not all in its scope."""
+def compare(target: Target, comparison: Comparison, write: Print) -> Counter[Outcome]:
+    """Run a comparison and print its outcomes. Refuse keys outside the scope."""
+    counts = comparison.run()
+    write(comparison.describe())
     if count := counts[Outcome.UNEXPECTED]:
         raise Refused(
             f"the cache has {count_things(count, 'key')} of another form than its "
@@ -229,40 +243,26 @@ def check_scope(target: Target, counts: Counter[Outcome]) -> None:
             f"{target.keys_setting} to a glob pattern that matches them and no others. "
             "If they look like the keys of another alias, give both the same LOCATION"
         )
+    return counts
 
 
-def count_evictions(mirror: Mirror) -> int:
-    """Return a number that grows when the first cache evicts a key."""
-    if mirror.first is mirror.redis:
-        with suppress(ResponseError):  # Some providers disable INFO.
-            return int(mirror.redis.client.info("stats").get("evicted_keys", 0))
-        return 0
+def count_evictions(mirror: Mirror) -> dict[str, int]:
+    """Return for each cache a number that grows when it evicts a key."""
     node = cast("Node", mirror.mesh.cache.node)
     stores = (each["stats"].get("store", {}) for each in node.reports().values())
-    return max((int(each.get("evicted_unexpired", 0)) for each in stores), default=0)
+    counts = {MESH: max((s.get("evicted_unexpired", 0) for s in stores), default=0)}
+    with suppress(ResponseError):  # Some providers disable INFO.
+        counts[REDIS] = int(mirror.redis.client.info("stats").get("evicted_keys", 0))
+    return counts
+
+
+def list_evicting(mirror: Mirror) -> list[str]:
+    """Return the caches that have evicted keys since the last sync."""
+    before, counts = mirror.monitor.ledger.read_number, count_evictions(mirror)
+    return [name for name, count in counts.items() if count not in {0, before(name)}]
 
 
 def count_things(count: int, noun: str) -> str:
     """Return a number with its noun."""
     ending = "" if count == 1 else "es" if noun.endswith("s") else "s"
     return f"{count:,} {noun}{ending}"
-
-
-def describe_outcomes(
-    mirror: Mirror, counts: Counter[Outcome], *, is_repaired: bool = False
-) -> str:
-    """Return a line for each outcome."""
-    first, second = mirror.first.name, mirror.second.name
-    rows = {
-        Outcome.EQUAL: ("equal", ""),
-        Outcome.MISSING: (f"only in {first}", ": copied"),
-        Outcome.DIFFERENT: ("with another value or TTL", ": copied"),
-        Outcome.LEFTOVER: (f"only in {second}", ": deleted"),
-        Outcome.REFUSED: (f"too large for {second}, or not serializable", ": left out"),
-        Outcome.FOREIGN: ("not cached values, such as locks", ": left alone"),
-    }
-    return "\n".join(
-        f"{counts[outcome]:11,} {text}{action if is_repaired else ''}"
-        for outcome, (text, action) in rows.items()
-        if counts[outcome] or outcome is Outcome.EQUAL
-    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import shutil
+import threading
 from contextlib import ExitStack
 
 import pytest
@@ -18,6 +19,25 @@ def server(tmp_path_factory):
     with ExitStack() as stack:
         yield RedisServer(stack, tmp_path_factory.mktemp("redis"))
     gc.collect()
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """The timeouts that the test's own thread has waited for on Redis."""
+    from redis import Connection, TimeoutError  # noqa: A004
+
+    found, read = [], Connection.read_response
+
+    def read_response(*args, **options):
+        try:
+            return read(*args, **options)
+        except TimeoutError as error:
+            if threading.current_thread() is threading.main_thread():
+                found.append(error)
+            raise
+
+    monkeypatch.setattr(Connection, "read_response", read_response)
+    return found
 
 
 @pytest.fixture

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.benchmarks.rivals import shared_memory
@@ -33,6 +34,14 @@ class RedisServer:
             ["redis-server", *options], cwd=self._folder, stdout=subprocess.DEVNULL
         )
         wait_until(lambda: is_listening(self.port))
+
+    @contextmanager
+    def pause(self):
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
         self._process.kill()
@@ -64,11 +73,12 @@ class Fleet:
             "replicas": 1,
             "linger": "10m",
         } | settings
+        self._homes = [*"012"]
         self.log = self.folder / "log"
         (self.folder / "versions").write_bytes(bytes(4096))
 
     def start(self, host: int, module=f"{__package__}.worker", **more) -> Worker:
-        (home := self.folder / str(host)).mkdir(0o700, exist_ok=True)
+        (home := self.folder / self._homes[host]).mkdir(0o700, exist_ok=True)
         own = {"runtime_dir": home, "arena_dir": home, "bind": self._addresses[host]}
         variables = {
             f"MESHCACHE_{name.upper()}": str(value)
@@ -88,6 +98,10 @@ class Fleet:
         self._stack.enter_context(worker)
         self._stack.callback(worker.kill)
         return worker
+
+    def replace_host(self, host: int) -> None:
+        """Give the host's next processes an empty store, as a new container has."""
+        self._homes[host] += "+"
 
     def read_notes(self, kind: str) -> list:
         lines = (self.folder / "journal").read_text().split("\n")[:-1]

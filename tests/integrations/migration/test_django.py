@@ -11,6 +11,8 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from hashlib import md5
 
 import pytest
@@ -22,8 +24,10 @@ pytest.importorskip("django_redis")
 import redis
 from django.conf import UserSettingsHolder, global_settings, settings
 from django.core.cache import CacheHandler
+from django.core.cache.backends.redis import RedisCache
 from django.core.management import CommandError, call_command, load_command_class
 from django.http import HttpResponse
+from django_redis.client import DefaultClient
 
 import meshcache
 from meshcache.exporters.prometheus import MeshCacheCollector
@@ -31,6 +35,8 @@ from meshcache.integrations.django_checks import check_migrating_aliases
 from meshcache.integrations.migration import django_backend, mirror, monitor, sides
 from meshcache.integrations.migration.mirror import Mirror
 from meshcache.integrations.migration.sides import MeshSide, RedisSide
+from meshcache.integrations.migration.witnesses import Witnesses
+from tests.conftest import wait_until
 from tests.integrations.test_differential import make_django_operation, run_operation
 
 pytestmark = [
@@ -76,6 +82,16 @@ class Site:
         self.caches = CacheHandler(settings.CACHES)
         self._monkeypatch.setattr(django_backend, "caches", self.caches)
         return self.caches["default"]
+
+    def run_alone(self):
+        """Return the plain backend of a new process, which has been running a while."""
+        monitor.stop_monitors()
+        stage_marks.migrating.clear()
+        cache = self.open("meshcache", OPTIONS=self.more["OPTIONS"] | {"jitter": 0})
+        cache.get("page")
+        wait_until(lambda: cache._cache.region.check is None)
+        wait_until(lambda: not cache._cache.region.node._monitor._is_busy)
+        return cache
 
 
 @pytest.fixture
@@ -287,6 +303,102 @@ def test_the_plain_backends_import_nothing_of_the_migration():
     assert 0 == subprocess.call([sys.executable, "-c", code])
 
 
+class Subclass(RedisCache):
+    """Has other arguments, another result, and methods of its own."""
+
+    def get(self, key, default=None, version=None, *, upper=False):
+        value = super().get(key, default, version)
+        return value.upper() if upper else value
+
+    def set(self, key, value, timeout=1, version=None, suffix=""):
+        super().set(key, value + suffix, timeout * 600, version)
+        return "stored"
+
+    def get_or_set(self, key, default, *, twice=False):
+        return self.get(key, default * (1 + twice))
+
+    async def adelete(self, key, *, reason):
+        return [await super().adelete(key), reason]
+
+    def delete_many(self, keys, version=None):
+        return [key for key in keys if self.delete(key, version)]
+
+    def delete_pattern(self, pattern):
+        return self.delete(pattern.rstrip("*"))
+
+    def clear(self, *, keep):
+        return self.delete_many({"a", "b", "c"} - {keep})
+
+
+class Minutes(RedisCache):
+    def get_backend_timeout(self, timeout):
+        return timeout * 60
+
+
+class Client(DefaultClient):
+    def delete(self, key, *args, **options):
+        return key != "kept" and super().delete(key, *args, **options)
+
+
+OWN_CALLS = {
+    "arguments": (
+        {},
+        lambda c, raw: c.set("a", 1, 500, None, None, True),
+        lambda c, raw: c.set("a", 2, 500, None, None, True),
+        lambda c, raw: c.get("a", None, None, raw),
+        lambda c, raw: c.incr("b", 2, None, None, True),
+        lambda c, raw: c.decr("b", client=raw),
+        lambda c, raw: c.expire("b", 900, None, raw),
+        lambda c, raw: c.set_many({"c": 3}, 500, None, raw),
+        lambda c, raw: c.set_many({"kept": 3}),
+        lambda c, raw: c.delete("a", None, "other"),
+        lambda c, raw: c.delete_many(iter("a"), None, raw),
+        lambda c, raw: c.delete_pattern("c*", None, None, raw),
+    ),
+    "subclass": (
+        {"BACKEND": f"{__name__}.Subclass"},
+        lambda c, _: [c.set(key, "x", suffix="y") for key in "abc"],
+        lambda c, _: c.get("a", upper=True),
+        lambda c, _: c.get_or_set("d", "z", twice=True),
+        lambda c, _: asyncio.run(c.adelete("a", reason="old")),
+        lambda c, _: c.delete_many(key for key in "ab"),
+        lambda c, _: c.delete_many([]),
+        lambda c, _: c.delete_pattern("c*"),
+        lambda c, _: asyncio.run(c.aset_many({"a": "x"}, 2)),
+        lambda c, _: c.clear(keep="b"),
+    ),
+    "timeouts": ({"BACKEND": f"{__name__}.Minutes"}, lambda c, _: c.set("a", 1, 10)),
+    "client": (
+        {"OPTIONS": {"CLIENT_CLASS": f"{__name__}.Client"}},
+        lambda c, _: c.set_many({"a": 1, "kept": 2}),
+        lambda c, _: [c.delete("a"), c.delete("kept")],
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", OWN_CALLS)
+@pytest.mark.parametrize("stage", ["shadow", "redis-first"])
+def test_calls_that_only_the_old_backend_knows_work_and_are_unsafe(
+    site, server, raw, stage, kind
+):
+    old, *calls = OWN_CALLS[kind]
+    site.old |= old
+    cache, oracle = site.deploy(stage), site.open("redis", LOCATION=f"{server.url}/1")
+
+    def dump(client):
+        keys = client.keys(":1:*")
+        return {key: (client.get(key), round(client.ttl(key), -2)) for key in keys}
+
+    with redis.Redis("127.0.0.1", server.port, 1) as other:
+        for step, call in enumerate(calls):
+            assert call(oracle, other) == call(cache, raw), step
+            assert dump(other) == dump(raw), step
+            if stage == "redis-first":
+                manage("sync", "--check")
+
+    assert "calls that meshcache lacks" in manage("report", fails=True)
+
+
 # --- Failures --------------------------------------------------------------------
 
 
@@ -331,6 +443,58 @@ def test_mesh_first_serves_while_redis_restarts(site, server, until, caplog):
     assert "reached only meshcache" in caplog.text
     assert "NOT SAFE" in manage("report", "--back", fails=True)
     assert "1 only in meshcache: copied" in manage("sync")
+
+
+@pytest.mark.parametrize("ignores", [False, True], ids=["raising", "ignoring"])
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_a_silent_redis_costs_a_write_one_timeout(site, server, waits, stage, ignores):
+    # django-redis keeps the first pool that it has made for a URL.
+    site.old["LOCATION"] += "?socket_timeout=0.1"
+    site.old["OPTIONS"] = {"IGNORE_EXCEPTIONS": ignores}
+    cache = site.deploy(stage)
+    calls = [partial(cache.set, "a", 1), partial(cache.incr, "a"), cache.clear]
+    calls += [partial(cache.delete, "a"), partial(cache.delete_pattern, "*")]
+
+    with server.pause():
+        for count, call in enumerate(calls, 1):
+            raises = stage == "redis-first" and not ignores
+            with pytest.raises(redis.TimeoutError) if raises else nullcontext():
+                call()
+            assert count == len(waits)
+
+
+@pytest.mark.parametrize("ignores", [False, True], ids=["raising", "ignoring"])
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_a_redis_that_falls_silent_within_a_write_costs_one_timeout(
+    site, server, waits, stage, ignores
+):
+    site.old["LOCATION"] += "?socket_timeout=0.1"
+    site.old["OPTIONS"] = {"IGNORE_EXCEPTIONS": ignores}
+    cache, begin = site.deploy(stage), Mirror._begin
+    wait_until(lambda: cache.set("a", 1))
+    waits.clear()
+
+    with ExitStack() as stack, suppress(redis.TimeoutError):
+        monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
+        pause = partial(stack.enter_context, server.pause())
+        monkeypatch.setattr(Mirror, "_begin", lambda *args: (begin(*args), pause())[0])
+        cache.set("a", 2)
+
+    assert 1 == len(waits)
+    wait_until(lambda: site.open("redis").get("a") == site.open("meshcache").get("a"))
+
+
+def test_errors_give_the_reason_of_redis(site, server, raw, caplog, until):
+    raw.execute_command("ACL SETUSER shop on >word ~:1:* +@all")
+    site.old["LOCATION"] = f"redis://shop:word@127.0.0.1:{server.port}"
+    site.deploy("mesh-first").set("a", 1)
+    reason = re.compile("permissions to access")
+
+    assert reason.search(manage("report", fails=True))
+    assert reason.search(manage("report", "--reset", fails=True))
+    assert reason.search(manage("sync", fails=True))
+    until(lambda: "could not report" in caplog.text)
+    assert all(reason.search(each) for each in caplog.messages if "Redis" in each)
 
 
 def test_a_full_redis_still_deletes_from_both_caches(site, raw):
@@ -504,6 +668,7 @@ def test_an_interrupted_sync_can_be_repeated(site, stage, monkeypatch, pair):
     with pytest.MonkeyPatch.context() as patch:
         side = type(cache._pair.second)
         writes = iter([side.write, fail])
+        patch.setattr(Witnesses, "begin_sync", lambda _: None)
         patch.setattr(side, "write", lambda *args: next(writes)(*args))  # noqa: PLW0108
         assert "Run it again" in manage("sync", "--force", fails=True)
 
@@ -614,8 +779,9 @@ def test_a_sync_that_is_overtaken_does_not_undo_a_logout(site, monkeypatch):
     site.open("redis").set_many({SESSION: "Ada", "page": 1})
 
     def stall(*arguments):
-        monkeypatch.setattr(MeshSide, "write", write)
-        cache.delete(SESSION)
+        if any(SESSION in key for key in arguments[1]):
+            monkeypatch.setattr(MeshSide, "write", write)
+            cache.delete(SESSION)
         return write(*arguments)
 
     monkeypatch.setattr(MeshSide, "write", stall)
@@ -631,6 +797,132 @@ def test_sync_fails_if_the_entries_do_not_fit(site, make_node):
 
     assert "probably too small" in manage("sync", fails=True)
     assert "Set MESHCACHE_MAX_BYTES=15MB" in manage("report", fails=True)
+
+
+# --- The way back ----------------------------------------------------------------
+
+SESSIONS = {f"{SESSION}{n}": n for n in range(30)}
+
+
+@pytest.fixture
+def arrived(site):
+    """The backend of a site that has come to mesh-first by the guide."""
+    site.deploy("redis-first").set_many(SESSIONS)
+    manage("sync")
+    cache = site.deploy("mesh-first")
+    cache.get("page")
+    cache._pair.monitor.report()
+    return cache
+
+
+def lose_entries(cache, share):
+    """Remove a range of hashes from meshcache, as the loss of a host does."""
+    for side in cache._pair.mesh, cache._pair.monitor.witnesses._side:
+        locate = partial(side.cache.region.locate_key, None)
+        keys = [key for page in side.scan("*") for key in page]
+        side.delete([key for key in keys if locate(key)[1] < share * 2**64])
+
+
+@pytest.mark.parametrize("share", [0, 0.02, 1 / 3, 1])
+def test_going_back_is_a_plain_rollback_until_meshcache_was_alone(
+    site, arrived, caplog, share
+):
+    arrived.set("ended", 1)
+    arrived.delete("ended")
+    lose_entries(arrived, share)
+
+    assert ("lost entries" in manage("report", fails=bool(share))) == bool(share)
+    if share:
+        assert "go back without a sync" in manage("sync", fails=True)
+    assert "Redis has had every write" in manage("report", "--back")
+    cache = site.deploy("redis-first")
+    assert SESSIONS == cache.get_many([*SESSIONS, "ended"])
+    manage("report", "--back")
+    manage("sync")
+    manage("report")
+    assert "meshcache_sync" not in caplog.text
+
+
+def test_an_ordinary_way_back_deletes_outdated_keys_without_force(site, arrived):
+    site.run_alone().delete_many(SESSIONS)
+    site.deploy("mesh-first")
+
+    assert "has run on meshcache alone" in manage("report", "--back", fails=True)
+    assert "30 only in Redis: deleted" in manage("sync")
+    manage("report", "--back")
+
+
+@pytest.mark.parametrize("cause", ["alone", "has failed", "no process was in a stage"])
+def test_a_loss_needs_a_choice_if_redis_has_missed_writes(
+    site, arrived, raw, monkeypatch, cause
+):
+    if cause == "alone":
+        site.run_alone()
+    elif cause == "has failed":
+        with monkeypatch.context() as patch:
+            patch.setattr(RedisSide, "delete", fail)
+            arrived.delete("ended")
+    site.deploy("mesh-first")
+    if "stage" in cause:
+        raw.hset(*raw.keys("*:state"), "reported", raw.time()[0] - 3600)
+        manage("report", "--back")  # meshcache would know of a process that was alone.
+    lose_entries(arrived, 1 / 3)
+
+    assert cause in manage("report", "--back", fails=True)
+    assert "meshcache has lost entries" in manage("sync", fails=True)
+    assert SESSIONS == site.open("redis").get_many(SESSIONS)
+    manage("sync", "--force")
+    manage("report", "--back")
+
+
+def test_a_loss_during_the_sync_stops_it(site, arrived, monkeypatch):
+    site.run_alone()
+    site.deploy("mesh-first")
+    monkeypatch.setattr(Witnesses, "begin_sync", lambda _: lose_entries(arrived, 1))
+
+    assert "meshcache has lost entries" in manage("sync", fails=True)
+    assert SESSIONS == site.open("redis").get_many(SESSIONS)
+
+
+def test_redis_keeps_what_meshcache_has_evicted(site, make_node):
+    site.more["OPTIONS"] = {"node": make_node(max_bytes="4MB")}
+    site.deploy("redis-first")
+    manage("sync")
+    pages = {n: os.urandom(8000) for n in range(700)}
+    site.deploy("mesh-first").set_many(pages)
+
+    assert "meshcache has evicted entries" in manage("sync", fails=True)
+    assert "Redis has had every write" in manage("report", "--back")
+    assert pages == site.open("redis").get_many(pages)
+
+
+def test_the_sync_of_release_0_7_needs_no_witnesses(site, arrived):
+    witnesses = arrived._pair.monitor.witnesses
+    witnesses._side.cache.clear()
+    witnesses._side.cache.set(arrived._pair.monitor.ledger.make_key(), True, None)
+
+    manage("report")
+    manage("sync")
+
+
+def test_the_last_verdict_compares_the_caches(site, arrived):
+    assert "redis-first last reported" in manage("report")
+
+    site.open("redis").delete(f"{SESSION}1")
+
+    assert "a process still uses Redis alone" in manage("report", fails=True)
+
+
+def test_the_last_verdict_names_a_job_that_has_ended(site, arrived):
+    job = site.open("redis-first")
+    job.set("total", 1)
+    job._pair.monitor.stop()
+
+    report = manage("report", fails=True)
+
+    assert re.search(r"redis-first last reported \S+ ago, after the deploy", report)
+    manage("report", "--reset")
+    manage("report")
 
 
 # --- Mistakes --------------------------------------------------------------------
@@ -661,9 +953,7 @@ def test_a_skipped_step_is_reported_and_costs_redis_nothing(
 @pytest.mark.parametrize(
     "before", ["shadow", "redis-first", "mesh-first", "redis-first mesh-first"]
 )
-def test_the_plain_backend_reports_that_mesh_first_was_skipped(
-    site, caplog, until, before
-):
+def test_the_plain_backend_reports_that_mesh_first_was_skipped(site, caplog, before):
     for stage in before.split():
         (old := site.deploy(stage)).get(SESSION)
         old._pair.monitor.report()
@@ -672,13 +962,8 @@ def test_the_plain_backend_reports_that_mesh_first_was_skipped(
             old._pair.monitor.submit(done.set, 1)
             assert done.wait(10)
             time.sleep(0.02)
-    stage_marks.migrating.clear()  # As in another process.
 
-    monitor.stop_monitors()
-    new = site.open("meshcache", OPTIONS=site.more["OPTIONS"] | {"jitter": 0})
-    new.get("page")
-    until(lambda: new._cache.region.check is None)
-    until(lambda: not new._cache.region.node._monitor._is_busy)
+    site.run_alone()
 
     assert ("mesh-first" not in before) == ("mesh-first was skipped" in caplog.text)
 
@@ -687,7 +972,7 @@ def test_a_skipped_sync_on_the_way_back_costs_meshcache_nothing(site, caplog, un
     site.deploy("redis-first")
     manage("sync")
     site.deploy("mesh-first").get(SESSION)
-    site.deploy("meshcache").set(SESSION, "Ada")
+    site.run_alone().set(SESSION, "Ada")
     site.deploy("redis-first").get(SESSION)
 
     until(lambda: "Redis may have old values" in caplog.text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 
 import pytest
@@ -9,7 +10,8 @@ import pytest
 pytest.importorskip("flask_caching")
 
 import flask_caching
-from cachelib.serializers import JSONSerializer
+from cachelib.serializers import JSONSerializer, RedisSerializer
+from flask_caching.backends import RedisCache
 
 from meshcache import ConfigError
 from meshcache.integrations.migration.monitor import stop_monitors
@@ -96,6 +98,66 @@ def test_an_application_goes_in_and_back(describe, raw, more):
             assert "is safe" in run(site, "report", *["--back"] * (step > 4))
 
     assert [b"token", b"1"] == raw.mget(foreign, "sx_count")
+
+
+@pytest.mark.parametrize("start", ["mesh-first", "meshcache"])
+def test_a_copied_counter_works_with_a_cachelib_that_pickles_integers(
+    describe, monkeypatch, start
+):
+    monkeypatch.setattr(RedisSerializer, "dumps", lambda _, v: b"!" + pickle.dumps(v))
+    values = {"true": True, "huge": 10**5000, "digits": "7"}
+    first, old = Site(describe(start)).backend, Site(describe("redis")).backend
+    first.inc("downloads")
+    first.set_many(values)
+    if start == "meshcache":
+        run(Site(describe("mesh-first")), "sync", "--force")
+
+    assert (2, 2) == (old.inc("downloads"), old.get("downloads"))
+    assert [(type(v), v) for v in values.values()] == [
+        (type(v), v) for v in old.get_many(*values)
+    ]
+
+
+class Subclass(RedisCache):
+    def set(self, key, value, timeout=None, *, suffix=""):
+        return [super().set(key, value + suffix, timeout)]
+
+    def get_dict(self, *keys, missing):
+        return {key: self.get(key) or missing for key in keys}
+
+    def dec(self, key, delta=1, floor=0):
+        return super().dec(key, min(delta, self.get(key) - floor))
+
+
+@pytest.mark.parametrize("stage", ["shadow", "redis-first"])
+def test_the_calls_of_a_subclass_work_and_are_unsafe(describe, stage):
+    config, kind = describe(stage), {"CACHE_TYPE": f"{__name__}.Subclass"}
+    site = Site(config | {"CACHE_REDIS": config["CACHE_REDIS"] | kind})
+    oracle = Site(describe("redis", 1) | kind)
+    calls = [
+        lambda c: [c.set(key, "x", suffix="y") for key in "ab"],
+        lambda c: c.get_dict("a", "c", missing=0),
+        lambda c: (c.inc("n", 5), c.dec("n", 9, 2)),
+        lambda c: (c.unlink("a", "c"), c.unlink(), c.delete_many()),
+    ]
+
+    for step, call in enumerate(calls):
+        assert call(oracle.backend) == call(site.backend), step
+        if stage == "redis-first":
+            run(site, "sync", "--check")
+
+    assert "dec (1), get_dict (1)" in " ".join(run(site, "report", fails=True).split())
+
+
+def test_a_write_in_mesh_first_does_not_retry_a_silent_redis(describe, server, waits):
+    old = {"CACHE_REDIS_HOST": "127.0.0.1", "CACHE_REDIS_PORT": server.port}
+    old["CACHE_OPTIONS"] = {"socket_timeout": 0.1}
+    site = Site(describe("mesh-first") | {"CACHE_REDIS": old})
+
+    with server.pause():
+        assert site.backend.set("a", 1)
+
+    assert 1 == len(waits)
 
 
 def test_sync_leaves_a_longer_prefix_alone_and_refuses_unclear_ones(describe):

@@ -72,7 +72,53 @@ def test_a_busy_site_goes_in_and_back_without_a_wrong_answer(fleet, restarts):
     assert [*range(1, len(counts) + 1)] == sorted(counts)
     assert [*range(len(counts) // 4 + 1)] == sorted(prizes)
     assert 0 == workers[0]("count_logouts")
+    assert {} == workers[0]("call", "get_many", fleet.read_notes("logout"))
     assert "meshcache_sync" not in fleet.log.read_text()  # No mistake was reported.
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("lost", [3, 1], ids=["all", "a third"])
+def test_a_busy_site_goes_back_after_meshcache_has_lost_entries(fleet, lost):
+    def deploy(stage):
+        for worker in workers:
+            worker("enter", stage)
+            worker("start_visitors", 0.02)
+            fleet.wait_for_orders(15)
+
+    workers = [fleet.start(host, replicas=0) for host in range(3)]
+    connect(workers)
+    workers[0]("enter", "redis")
+    workers[0]("fill")
+    deploy("redis-first")
+    manage(workers[0], "meshcache_sync")
+    deploy("mesh-first")
+    for host in range(lost):
+        workers[host]("enter", "redis")  # Its requests end, and it leaves the ledger.
+    for host in range(lost):
+        workers[host].kill()
+        workers[host].wait()
+        fleet.replace_host(host)
+    workers[:lost] = [fleet.start(host, replicas=0) for host in range(lost)]
+    connect(workers)
+    deploy("mesh-first")
+    assert 20 * lost < workers[0]("count_logouts")
+
+    for command in "meshcache_report", "meshcache_sync":
+        is_done, output = workers[0]("manage", command)
+        assert (False, True) == (is_done, "lost entries" in " ".join(output.split()))
+    assert "needs no sync" in manage(workers[1], "meshcache_report", "--back")
+    deploy("redis-first")
+    manage(workers[1], "meshcache_report", "--back")
+    deploy("redis")
+    for worker in workers:
+        worker("stop_visitors")
+
+    logins, logouts = fleet.read_notes("login"), fleet.read_notes("logout")
+    assert 20 < min(len(logins), len(logouts))
+    assert {*logins} == {*workers[0]("call", "get_many", logins + logouts)}
+    assert 0 == workers[0]("count_logouts")
+    assert "old value" not in fleet.read_notes("wrong")
+    assert "meshcache_sync" not in fleet.log.read_text()
 
 
 @pytest.mark.release

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from meshcache.integrations.migration.figures import (
     Figures,
     find_percentile,
@@ -20,8 +18,16 @@ from meshcache.integrations.migration.stages import (
 MIDDLE = [Stage.REDIS_FIRST, Stage.MESH_FIRST]
 
 
-@pytest.mark.parametrize(("old", "new"), [MIDDLE, MIDDLE[::-1]])
-def test_the_middle_deploy_can_be_undone_until_it_has_ended(old, new):
+def test_the_deploy_of_mesh_first_can_be_undone_after_it_has_ended():
+    old, new = MIDDLE
+    state = advance_state(AFTER_SYNC[old], new, [new], 1)
+
+    assert find_mistake(state, new, [new]) is None
+    assert find_mistake(state, old, MIDDLE) is None
+
+
+def test_the_deploy_of_redis_first_can_be_undone_until_it_has_ended():
+    new, old = MIDDLE
     state = advance_state(AFTER_SYNC[old], new, MIDDLE, 1)
     assert find_mistake(state, old, [old]) is None
 
@@ -30,8 +36,8 @@ def test_the_middle_deploy_can_be_undone_until_it_has_ended(old, new):
     assert "meshcache_sync has not run" in find_mistake(state, old, MIDDLE)
 
 
-@pytest.mark.parametrize(("old", "new"), [MIDDLE, MIDDLE[::-1]])
-def test_the_sync_of_an_earlier_attempt_does_not_count(old, new):
+def test_the_sync_of_an_earlier_attempt_does_not_count():
+    old, new = MIDDLE
     state = advance_state(AFTER_SYNC[old], old, [old], 86_400)
 
     assert "meshcache_sync has not run" in find_mistake(state, new, MIDDLE)

@@ -105,6 +105,17 @@ def read_session(cache):
         note("wrong", "logged out")
 
 
+def log_in_or_out(cache):
+    """Start a session, and end every second one."""
+    key = f"{SESSION}:{os.urandom(8).hex()}"
+    if not cache.add(key, 1, HOUR):
+        return
+    if random.random() < 0.5:
+        note("login", key)
+    elif cache.delete(key):
+        note("logout", key)
+
+
 def find_price(version):
     """Return the value after so many writes. Every third is a delete."""
     return [version] if version % 3 else None
@@ -160,6 +171,7 @@ def run_job(cache):
 def visit(pause):
     cache, end = caches["default"], time.monotonic() + 600
     actions = [read_session, read_price, change_price, count_order, run_job]
+    actions.append(log_in_or_out)
     while not stopping.wait(pause) and time.monotonic() < end:
         action, began = random.choice(actions), time.monotonic()
         try:
