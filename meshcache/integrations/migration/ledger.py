@@ -21,7 +21,7 @@ SILENCE_SECONDS: Final = 10
 _REPORT: Final = f"""
 local time = redis.call('TIME')
 local now, news, running = time[1] + time[2] / 1e6, cjson.decode(ARGV[1]), {{}}
-local state = redis.call('HMGET', KEYS[1], 'state', 'reported', 'sole stage')
+local state = redis.call('HMGET', KEYS[1], 'state', 'reported', 'sole')
 redis.call('HSET', KEYS[1], 'reported', now, news.stage, now)
 if news.counts['partial_writes|{MESH}'] and string.find(state[1] or '', 'synced') then
     state[1] = '{State.MESH_ONLY}'
@@ -42,7 +42,8 @@ for i = 5, #KEYS do
     if KEYS[i] ~= KEYS[4] then others = others + running[i - 4] end
 end
 if others == 0 and state[3] ~= news.stage then
-    redis.call('HSET', KEYS[1], 'sole stage', news.stage, 'sole since', now)
+    redis.call('HDEL', KEYS[1], 'sole ' .. (state[3] or ''))
+    redis.call('HSET', KEYS[1], 'sole', news.stage, 'sole ' .. news.stage, now)
 end
 local host = cjson.encode(redis.call('HGETALL', KEYS[3]))
 return {{state[1] or '', now - (state[2] or now), running, host}}
@@ -131,8 +132,8 @@ class Ledger:
         """Return a number that is kept with the state, or 0.
 
         A stage gives the time of its last report, and `reported` that of any stage.
-        Since `sole since`, the latest deploy has been complete. A cache's name gives
-        its evictions at the last sync.
+        `sole STAGE` gives the end of its deploy, and a cache's name its evictions at
+        the last sync.
         """
         return float(self.client.hget(self._state, str(field)) or 0)
 
@@ -144,7 +145,7 @@ class Ledger:
     def reset_counts(self, stage: Stage) -> None:
         """Start the site's figures again. The metrics keep counting."""
         self.client.delete(self.make_key("figures", stage))
-        self.client.hset(self._state, "sole since", self.read_time())
+        self.client.hset(self._state, f"sole {stage}", self.read_time())
 
     def read_state(self) -> tuple[State, str]:
         """Return the state, and the cause if Redis has missed writes."""

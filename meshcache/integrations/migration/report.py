@@ -174,7 +174,7 @@ class _Report:
         is_last_step = self._next not in stages.AFTER_SYNC and isinstance(
             self.pair, Mirror
         )
-        if is_last_step and seen > ledger.read_number("sole since") > 0:
+        if is_last_step and seen > ledger.read_number(f"sole {self._stage}") > 0:
             self.problems.append(
                 f"{text}, after the deploy had ended. Deploy {self._stage} to "
                 "scheduled jobs too, and run meshcache_report --reset"

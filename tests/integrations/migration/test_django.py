@@ -913,6 +913,14 @@ def test_the_last_verdict_compares_the_caches(site, arrived):
     assert "a process still uses Redis alone" in manage("report", fails=True)
 
 
+def test_the_end_of_a_deploy_is_not_taken_for_a_forgotten_job(site):
+    site.deploy("redis-first").get("page")
+    manage("sync")
+    site.deploy("mesh-first")
+
+    manage("report")
+
+
 def test_the_last_verdict_names_a_job_that_has_ended(site, arrived):
     job = site.open("redis-first")
     job.set("total", 1)
