@@ -41,7 +41,7 @@ def make_field_type_converter(cls: type[Any]) -> Converter | None:
     functions: tuple[Callable[[Any], object], Callable[[Any], object]]
     if cls is re.Pattern:
         functions = _dump_pattern, _load_pattern
-    elif core is not None and cls in (core.Url, core.MultiHostUrl):
+    elif cls in (getattr(core, "Url", None), getattr(core, "MultiHostUrl", None)):
         functions = _dump_url, partial(_load_url, cls)
     elif (missing := getattr(core, "MISSING", None)) is not None and cls is type(
         missing
