@@ -50,3 +50,15 @@ def test_a_node_imports_no_further_module(tmp_path):
     )
 
     assert (0, "", []) == (done.returncode, done.stderr, done.stdout.split())
+
+
+def test_a_node_without_a_secret_runs_where_cryptography_cannot_be_imported(tmp_path):
+    """It refuses every sub-interpreter but the first that imports it."""
+    program = """
+import sys
+sys.modules["cryptography"] = None
+import meshcache
+with meshcache.Node(runtime_dir=sys.argv[1], linger=0) as node:
+    assert 1 == node.cache("c").incr("visits")
+"""
+    subprocess.run([sys.executable, "-c", program, tmp_path], timeout=60, check=True)

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 
@@ -19,7 +19,6 @@ from django.db.models import Manager, Model, QuerySet
 from django.db.models.deletion import Collector
 from django.db.models.signals import class_prepared, post_save, pre_save
 from django.db.models.utils import make_model_tuple
-from django.db.transaction import atomic
 
 from meshcache.errors import ConfigError
 from meshcache.integrations.changes import (
@@ -239,21 +238,23 @@ class _Tracker:
                 count = _count_rows(write, rest[-1]["cursor"])
             return result
         finally:
-            if count != 0:
-                self._record_write(write, count)
+            self._record_write(write, count)
             self.apply_if_committed()
 
     def _record_write(self, write: Write, count: int | None) -> None:
         index, deletion = _index_tables(), self.deletion
         for table in write.tables:
-            for dependency in index.links.get(table, ()):
-                self.transaction.add(dependency)
-            if write.verb not in {"insert", "update"}:
+            if count != 0:
+                for dependency in index.links.get(table, ()):
+                    self.transaction.add(dependency)
+            if count != 0 and write.verb not in {"insert", "update"}:
                 for dependency in index.on_delete.get(table, ()):
                     self.transaction.add(dependency)
-            if deletion and write.verb == "delete" and deletion.count(table, count):
-                continue
-            if table in index.rows and not _is_saving():
+            if deletion and write.verb == "delete":
+                is_covered = deletion.count(table, count)
+            else:
+                is_covered = count == 0
+            if table in index.rows and not is_covered and not _is_saving():
                 for dependency in index.rows[table]:
                     self.transaction.add(dependency)
 
@@ -393,7 +394,8 @@ class _Deletion:
 
     Its rows are read first, and its statements then run unchanged. They may remove
     other rows than were read, for example after another transaction's commit. So they
-    are counted, and a difference invalidates all results.
+    are counted, and a difference invalidates all results. A count of 0 says nothing
+    about rows that were not read, since a trigger may have marked them as deleted.
 
     Attributes:
         counts: how many rows the statements have removed from each table.
@@ -403,6 +405,7 @@ class _Deletion:
         self._tracker, self._using = tracker, using
         self._models: dict[str, Any] = {}
         self._filtered: set[str] = set()
+        self._unread: Counter[str] = Counter()  # Reads that failed or were too large.
         self._keys: dict[str, set[Any]] = {}  # Of the rows whose calls are recorded.
         self.counts: Counter[str] = Counter()
 
@@ -411,6 +414,7 @@ class _Deletion:
         table = normalize_table(model._meta.db_table)
         self._models[table] = model
         keys = self._keys.setdefault(table, set())
+        self._unread[table] += 1
         if isinstance(rows, QuerySet):
             self._filtered.add(table)
             found = QuerySet(model, using=self._using).filter(pk__in=rows.values("pk"))
@@ -423,12 +427,14 @@ class _Deletion:
                 calls = _find_calls(dependency, row, self._using)
                 self._tracker.transaction.add(dependency, calls)
             keys.add(row.pk)
+        self._unread[table] -= 1
 
     def count(self, table: str, removed: int | None) -> bool:
         """Count a statement's rows; return whether they may all have been read."""
-        if removed is None or table not in self._keys:
+        if removed is None or table not in self._keys or self._unread[table]:
             return False
-        self.counts[table] += removed
+        if removed:
+            self.counts[table] += removed
         return self.counts[table] <= len(self._keys[table])
 
     def check_counts(self) -> None:
@@ -440,16 +446,26 @@ class _Deletion:
             if count <= len(keys):
                 with suppress(Exception), self.shield():
                     rows = QuerySet(self._models[table], using=self._using)
-                    is_exact = count == len(keys) - rows.filter(pk__in=keys).count()
+                    left = rows.filter(pk__in=list(keys)).count()
+                    is_exact = count == len(keys) - left
             for dependency in () if is_exact else _index_tables().rows[table]:
                 self._tracker.transaction.add(dependency)
 
-    def shield(self) -> AbstractContextManager[Any]:
-        """Return a context whose failed read leaves the caller's transaction usable."""
+    @contextmanager
+    def shield(self) -> Iterator[None]:
+        """Leave the caller's transaction usable if a read fails."""
         connection = connections[self._using]
-        if connection.vendor == "postgresql" and connection.in_atomic_block:
-            return cast("AbstractContextManager[Any]", atomic(self._using))
-        return nullcontext()
+        if connection.get_autocommit() or connection.vendor != "postgresql":
+            yield
+            return
+        # Not `atomic`: if that cannot begin in a manual transaction, it never ends.
+        savepoint = connection.savepoint()
+        try:
+            yield
+            connection.savepoint_commit(savepoint)
+        except Exception:
+            connection.savepoint_rollback(savepoint)
+            raise
 
 
 def _wrap_deletes() -> None:

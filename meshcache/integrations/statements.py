@@ -15,7 +15,7 @@ from meshcache.integrations.sql_text import Code, extract_code
 __all__ = ["Write", "list_callers", "normalize_table", "parse_write", "render_sql"]
 
 _VERBS: Final = ("insert", "update", "delete", "replace", "merge", "truncate")
-_WORDS: Final = {verb: re.compile(rf"{verb}\b") for verb in _VERBS}
+_WORDS: Final = {verb: re.compile(rf"{verb}\b(?<!_{verb})") for verb in _VERBS}
 _MAX_CACHED_CHARS: Final = 8192
 _NAME: Final = r""""[^"\\]+"|`[^`]+`|\[[^\[\]]+\]|'\d+'|[\w$]+"""
 _ONE_TABLE: Final = (
@@ -23,12 +23,17 @@ _ONE_TABLE: Final = (
     rf"\s+(?:(?:into|from)\s+)?(?:(?:{_NAME})\s*\.\s*)*(?P<table>{_NAME})"
     r"\s*(?:\(|$|\b(?:set|where|values|default)\b)"
 )
-_PLAIN_START: Final = re.compile(rf"[\s(]*(?:select\b|{_ONE_TABLE})", re.IGNORECASE)
+_PLAIN_COMMENT: Final = r"/\*(?!M?!)[^*]*(?<!/)\*/|--[ \t][^\r\n]*\r?\n"
+_PLAIN_START: Final = re.compile(
+    rf"[\s(]*(?:(?:{_PLAIN_COMMENT})[\s(]*)*(?:select\b|{_ONE_TABLE})", re.IGNORECASE
+)
 """The start of most statements, which all databases read in the same way."""
 _KEYWORD: Final = re.compile(r"[\s(]*(\w+)")
 _INNER_WRITE: Final = re.compile(
     r"\b(?:for|key)\s+update\b"  # That locks the rows of a SELECT.
-    r"|(?<![.$])\b((?:insert|replace|merge)\s+(?:into|or)\b|(?:update|delete)\s+[\w\"'])"
+    r"|((?<![.$])\b(?:insert|replace|merge)\s+(?:into|or)\b"
+    r"|(?<![.$])\b(?:update|delete)\s+[\w\"'%]"
+    r"|\)\s*(?:insert|merge)\s+[\w\"])"  # SQL Server needs no INTO.
 )
 _RUNS_INNER: Final = re.compile(
     r"[\s(]*(?:with|begin|declare|analyze|explain\s*(?:\([^)]*)?\banaly[sz]e)\b"

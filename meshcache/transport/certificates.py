@@ -17,8 +17,6 @@ from contextlib import suppress
 from hashlib import sha512
 from typing import Any, Final, NamedTuple
 
-from cryptography.hazmat.primitives.asymmetric import ed25519
-
 from meshcache.redaction import SecretBytes, hide_locals
 
 _AUTHORITY_HEADER: Final = bytes.fromhex("308200d2")
@@ -54,6 +52,8 @@ class TlsIdentity(NamedTuple):
 @hide_locals
 def derive_identity(cluster_key: bytes) -> TlsIdentity:
     """Return the identity that all members with *cluster_key* share."""
+    from cryptography.hazmat.primitives.asymmetric import ed25519  # noqa: PLC0415
+
     # CURVE uses the cluster key directly, so TLS gets keys of its own.
     seeds = sha512(b"meshcache tls " + cluster_key).digest()
     authority = ed25519.Ed25519PrivateKey.from_private_bytes(seeds[:32])
@@ -79,7 +79,7 @@ def _export_key(key: Any) -> bytes:
     return bytes(key.public_bytes(*raw))
 
 
-# Some releases of `cryptography` import their backend on first use. A failure, as in
-# FIPS mode, concerns only a node with a secret, which meets it again.
+# Import `cryptography` and its backend now. A failure, as in FIPS mode or in a second
+# sub-interpreter, concerns only a node with a secret, which meets it again.
 with suppress(Exception):
     derive_identity(bytes(32))

@@ -7,7 +7,7 @@ Django chooses its driver once per process, so test_postgresql.py runs this as a
 
 import sys
 import uuid
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from importlib import import_module
 
 import django
@@ -25,7 +25,7 @@ settings.configure(
 )
 django.setup()
 
-from django.db import DataError, connection, models, transaction
+from django.db import DataError, InternalError, connection, models, transaction
 from django.test.utils import CaptureQueriesContext
 
 from meshcache.integrations.django import depends_on
@@ -117,6 +117,22 @@ def check_failing_delete():
     raise AssertionError
 
 
+def check_manual_transaction():
+    """Only the read before the delete needs the column that a migration has removed."""
+    pk = Pot.objects.create().pk
+    assert describe(pk)
+    transaction.set_autocommit(False)
+    with suppress(DataError):
+        connection.cursor().execute("SELECT 1 / 0")
+    with suppress(InternalError):
+        Pot(pk=pk).delete()
+    transaction.rollback()
+    connection.cursor().execute("ALTER TABLE pot DROP photo")
+    assert 1 == Pot.objects.filter(pk=pk).delete()[0]
+    transaction.commit()
+    assert describe.peek(pk) is meshcache.MISSING
+
+
 assert DRIVER == connection.Database.__name__
 with isolated():
     with connection.schema_editor() as editor:
@@ -127,3 +143,4 @@ with isolated():
         check_write(write, transaction.atomic)
     check_large_delete()
     check_failing_delete()
+    check_manual_transaction()

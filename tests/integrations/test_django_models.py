@@ -88,6 +88,19 @@ def _shop():
     connection.close()
 
 
+@contextmanager
+def create_table(name, /, **fields):
+    meta = type("Meta", (), {"app_label": "shop"})
+    model = type(
+        name, (models.Model,), {"__module__": __name__, "Meta": meta, **fields}
+    )
+    with connection.schema_editor() as editor:
+        editor.create_model(model)
+    yield model
+    with connection.schema_editor() as editor:
+        editor.delete_model(model)
+
+
 def test_commit_invalidates_calls_for_the_changed_row():
     with transaction.atomic():
         Tea(name="green", price=2.5).save()
@@ -307,6 +320,48 @@ def test_a_delete_invalidates_the_rows_that_it_had_not_read(change, left):
 
     assert left == [tea.name for tea in Tea.objects.all()]
     assert MISSING is price.peek("black")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "more"), [(None, 0), (lambda tea: (tea.name,), 150)]
+)
+def test_a_delete_that_a_trigger_turns_into_an_update_invalidates(arguments, more):
+    name = f"Soft{more}"
+    fields = {"name": models.TextField(), "is_gone": models.BooleanField(default=False)}
+    with create_table(name, **fields) as model:
+        is_gone = depends_on(model, arguments=arguments)(
+            meshcache.memoize(name=name, version=1)(
+                lambda name: model.objects.get(name=name).is_gone
+            )
+        )
+        model.objects.bulk_create(model(name=str(n)) for n in range(1 + more))
+        table = model._meta.db_table
+        connection.cursor().execute(
+            f"create trigger soften before delete on {table} begin "
+            f"update {table} set is_gone = 1 where id = old.id; "
+            "select raise(ignore); end"
+        )
+        assert not is_gone("0")
+
+        assert 0 == model.objects.all().delete()[0]
+
+        assert is_gone("0")
+
+
+@pytest.mark.skipif(django.VERSION < (5, 2), reason="needs composite keys")
+def test_a_delete_of_rows_with_composite_keys_keeps_other_results():
+    fields = {"a": models.IntegerField(), "b": models.IntegerField()}
+    key = models.CompositePrimaryKey("a", "b")
+    with create_table("Pair", pk=key, **fields) as model:
+        echo = depends_on(model, arguments=lambda row: (row.a,))(
+            meshcache.memoize(name="echo", version=1)(lambda a: a)
+        )
+        model.objects.bulk_create(model(a=a, b=0) for a in (1, 2))
+        assert (1, 2) == (echo(1), echo(2))
+
+        model.objects.filter(a=1).delete()
+
+        assert (MISSING, 2) == (echo.peek(1), echo.peek(2))
 
 
 def test_a_delete_waits_for_another_writer_of_sqlite():

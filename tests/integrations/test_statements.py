@@ -42,6 +42,11 @@ def test_a_plain_write_has_one_table(sql):
         "/* a /* b */ */ UPDATE tea SET a = 1",
         "WITH a AS (SELECT ';') -- b\n UPDATE tea SET a = 1",
         "DO $$ BEGIN UPDATE tea SET a = 1; END $$",
+        "WITH a AS (SELECT 1 b) INSERT [tea] SELECT b FROM a",
+        "WITH a AS (SELECT 1 b) MERGE tea USING a ON 1 = 1 WHEN MATCHED THEN DELETE;",
+        "WITH a AS (SELECT 1) UPDATE %s.tea SET a = 1",
+        "/* a /*/ SELECT */ */ UPDATE tea SET a = 1",
+        "--\nUPDATE tea SET a =\n(SELECT 1)",
     ],
 )
 def test_other_writes_include_their_table(sql):
@@ -54,6 +59,7 @@ def test_other_writes_include_their_table(sql):
         "",
         "SET a = 1; SELECT 1 FOR UPDATE; -- b",
         "EXPLAIN SELECT 1",
+        "DO $$ BEGIN PERFORM last_update FROM tea; END $$",
         "-- update",
         "SELECT 1 FOR UPDATE",
         "WITH a AS (SELECT 1) SELECT 2",
