@@ -78,19 +78,21 @@ from meshcache.operations.reads import (
     read_now,
 )
 from meshcache.operations.region import NodeSource, Region
-from meshcache.operations.remote.copies import drop_copies
-from meshcache.operations.shielding import shield
 from meshcache.operations.steps import Steps, arun, run
-from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
-from meshcache.operations.writes import delete_many, set_remote, write_many, write_one
+from meshcache.operations.writes import (
+    delete_many,
+    drop_own_copies,
+    set_remote,
+    write_many,
+    write_one,
+)
 from meshcache.redaction import redact_key
 from meshcache.results import LoadKey, Unreached
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.reserves import declare_reservation
 from meshcache.wire.messages import Item, Status, Verb, When
 
@@ -441,9 +443,7 @@ class Cache:
                 region.counters.writes()
                 if done is True:
                     return True
-                return self._drop_copies(
-                    runtime, StaleCopies(hashed, runtime.me.store, done)
-                )
+                return drop_own_copies(region, runtime, hashed, done, True)
         item = Item(full, join_parts(parts), ttl_ms, 0, when)
         if may_block and runtime is not None and not runtime.store.holds(hashed):
             is_stored = set_remote(region, runtime, item)
@@ -451,12 +451,6 @@ class Cache:
                 return is_stored
         region.checked_key(runtime, full)
         return self._write(runtime, Verb.SET, item)
-
-    def _drop_copies(self, runtime: Runtime, outdated: StaleCopies) -> Steps[bool]:
-        yield Subject("write", self.region.name, (outdated.hashed,))
-        drops = drop_copies(runtime, [outdated], wait=self.region.waits_for_readers)
-        yield from shield(self.region, runtime, drops)
-        return True
 
     def _write(self, runtime: Runtime | None, verb: Verb, item: Item) -> Steps[bool]:
         result = yield from write_one(self.region, runtime, verb, item)
@@ -846,7 +840,7 @@ class Cache:
         policy = self._make_policy(ttl, tags)
         full, hashed = region.locate_key(runtime, key)
         chain, wait = current_chain(), self._resolve_wait_timeout(wait_timeout)
-        op = LoadKey(full, hashed, "", 0, b"", chain, timeout, 0, policy.tags, wait)
+        op = LoadKey(full, hashed, timeout, chain, tags=policy.tags, wait_timeout=wait)
         return LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
 
     def get_or_load_many(

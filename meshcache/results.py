@@ -36,11 +36,11 @@ class LoadKey(NamedTuple):
 
     key: bytes
     hashed: int
-    loader: str
-    loader_version: int
-    args: bytes
-    chain: tuple[int, ...]
     timeout: float
+    chain: tuple[int, ...] = ()
+    loader: str = ""
+    loader_version: int = 0
+    args: bytes = b""
     newer_than: int = 0
     tags: tuple[int, ...] = ()
     wait_timeout: float = 0.0

@@ -36,20 +36,17 @@ from meshcache.nodes import Node
 from meshcache.operations import invalidations, writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import wait_until_caught_up
-from meshcache.operations.remote.backups import describe_local_write
-from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.remote.retry import SLICE_KEYS
-from meshcache.operations.remote.writes import WriteLog
+from meshcache.operations.remote.writes import write_locally
 from meshcache.operations.shielding import shield
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.changes import WriteResult
-from meshcache.store.coherence.readers import StaleCopies
+from meshcache.store.changes import NOT_OURS, WriteResult
 from meshcache.store.programs import run_program
-from meshcache.store.store import LockUnavailable
+from meshcache.store.store import Store, StoreSteps
 from meshcache.wire.messages import Item, Status, Verb, When
 
 NEEDS_READ: Final[Any] = object()
@@ -226,15 +223,7 @@ class Keyspace:
         self._region.counters.writes()
         if done is True:
             return reply
-        return self._drop_copies(
-            StaleCopies(hashed, self.runtime.me.store, done), reply
-        )
-
-    def _drop_copies(self, outdated: StaleCopies, reply: bytes) -> Steps[bytes]:
-        yield Subject("write", self._region.name, (outdated.hashed,))
-        runtime = self.runtime
-        yield from shield(self._region, runtime, drop_copies(runtime, [outdated]))
-        return reply
+        return writes.drop_own_copies(self._region, self.runtime, hashed, done, reply)
 
     def _set_at_owner(self, item: Item, reply: bytes) -> Steps[bytes]:
         yield from writes.write_one(self._region, self.runtime, Verb.SET, item)
@@ -305,39 +294,53 @@ class Keyspace:
             # Deliver a queued delete first, or the commands would see the stale value.
             item = Item(full_key, b"", 0)
             yield from writes.write_one(self._region, runtime, Verb.DELETE, item)
-        result: Result | Status | None = None
         if store.coherence.is_active:
             subject = Subject("write", self._region.name, (hashed,))
             yield from wait_until_caught_up(runtime, subject, None)
-        began = monotonic()
-        must_wait = hashed in runtime.detached.by_key or (
-            runtime.ownership.awaits_backups and runtime.lacks_witness(began)
+        is_in_turn = hashed not in runtime.detached.by_key or program.is_readonly
+        if (
+            store.holds(hashed)
+            and is_in_turn
+            and (
+                result := (
+                    yield from self._run_here(runtime, full_key, hashed, program)
+                )
+            )
+        ):
+            return result
+        return (yield from self._send_program(full_key, program))
+
+    def _run_here(
+        self, runtime: Runtime, key: bytes, hashed: int, program: Program
+    ) -> Steps[Result | None]:
+        """Run a program without encoding it; None leaves it to the retry loop."""
+        region, item = self._region, Item(key, b"", 0, when=When.PROGRAM)
+        found: Result | None = None
+
+        def apply(store: Store, *rest: Any) -> StoreSteps[WriteResult]:
+            nonlocal found
+            result = yield from run_program(store, key, hashed, program, rest[-1])
+            if result is Status.TOO_LARGE:
+                raise self._size_error(key)
+            if not isinstance(result, Result):
+                return NOT_OURS
+            found = result
+            return WriteResult(Status.HIT, b"", result.version, result.stored)
+
+        write, began = writes.Write(region, runtime, Verb.SET, [item]), monotonic()
+        attempt = region, runtime, Verb.SET, item, hashed
+        written = yield from write_locally(
+            *attempt, log=write.log, apply=apply, only_reads=program.is_readonly
         )
-        if store.holds(hashed) and (not must_wait or program.is_readonly):
-            clock = began, wall_ns
-            try:
-                result = yield from run_program(store, full_key, hashed, program, clock)
-            except LockUnavailable:
-                raise PeerUnavailable(
-                    f"key {redact_key(full_key)} was not written: a paused process on "
-                    "this host holds a store lock; retry when it has resumed or exited"
-                ) from None
-        if result is Status.TOO_LARGE:
-            raise self._size_error(full_key)
-        if not isinstance(result, Result):
-            return (yield from self._send_program(full_key, program))
-        self._region.counters.add("writes", bool(commands))
-        outdated, executed = list_outdated(runtime, [hashed]), []
-        if result.version and runtime.has_backups:
-            written = WriteResult(Status.HIT, b"", result.version, result.stored)
-            executed = [describe_local_write(runtime, full_key, hashed, written, began)]
-        if outdated or executed:
-            yield Subject("write", self._region.name, (hashed,))
-            log = WriteLog(outdated=outdated, executed=executed, is_conditional=True)
-            steps = writes.tell_holders(self._region, runtime, log)
-            if (yield from shield(self._region, runtime, steps)):
-                writes.check_result(Item(full_key, b"", 0), writes.IN_DOUBT)
-        return result
+        if found is None:
+            return None
+        region.counters.add("writes", bool(program.commands))
+        if write.log.outdated or (found.version and write.log.executed):
+            yield Subject("write", region.name, (hashed,))
+            results = [written]
+            yield from shield(region, runtime, write.confirm(results, began))
+            writes.check_result(item, results[0])
+        return found
 
     def _send_program(self, key: bytes, program: Program) -> Steps[Result]:
         item = Item(key, program.encode(), 0, when=When.PROGRAM)

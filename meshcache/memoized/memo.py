@@ -23,6 +23,7 @@ from meshcache.model import MISSING
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads.hooks import wrap_in_hooks
+from meshcache.operations.loads.lease import run_loader
 from meshcache.operations.loads.single import (
     NO_NODE_TIMEOUT,
     LoadRequest,
@@ -206,14 +207,13 @@ class Memo:
         op = LoadKey(
             full,
             hashed,
+            timeout,
+            current_chain(),
             name,
             settings.version,
             packed,
-            current_chain(),
-            timeout,
-            0,
-            policy.tags,
-            settings.freshness.wait_timeout,
+            tags=policy.tags,
+            wait_timeout=settings.freshness.wait_timeout,
         )
         loader = partial(self.function, *call.args, **call.kwargs)
         request = LoadRequest(call.near_key, op, loader, policy, self._errors)
@@ -292,20 +292,18 @@ class Memo:
         except Exception as error:  # `key=` may need the caller's context.
             raise CannotRun(str(error)) from error
         region, policy, started = self.region, self._policy_for(call), monotonic()
-        region.counters.loads()
         loader = partial(wrap_in_hooks(self.function), *call.args, **call.kwargs)
         chain = current_chain() or (key_hash(key),)
         scope = loading(chain, cache=region.name, declared=policy.tags, key=key)
         try:
             with continued(region.name, headers):
-                value = yield CallLoader(loader, scope, NO_NODE_TIMEOUT)
+                step = CallLoader(loader, scope, NO_NODE_TIMEOUT)
+                value = yield from run_loader(region, step)
         except Exception as error:
             policy = _shareable_policy(policy, scope)
             if not policy.caches_error(error):
                 raise
             return region.encode_error(failure_of(error), policy)
-        finally:
-            region.counters.record_load_time(started)
         try:
             return region.encode_loaded(
                 value, _shareable_policy(policy, scope), monotonic() - started

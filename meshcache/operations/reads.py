@@ -20,7 +20,6 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import MISSING
 from meshcache.operations.freshness import EARLIEST_DRAW, Age
 from meshcache.operations.lookups import (
-    Keys,
     Stamped,
     are_plain,
     decode_plain_items,
@@ -31,18 +30,16 @@ from meshcache.operations.lookups import (
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.copies import read_copy
-from meshcache.operations.remote.reads import read_one, read_remote, resume_read
+from meshcache.operations.remote.reads import Read, read_one, read_remote
 from meshcache.operations.remote.retry import (
     SLICE_KEYS,
     IndexedItem,
     find_turn,
-    list_attempts,
 )
-from meshcache.operations.steps import Replies, SendRequests, Steps, run
+from meshcache.operations.steps import Steps, run
 from meshcache.operations.timing import Subject, time_call
 from meshcache.redaction import redact_key
 from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
-from meshcache.runtime.client import Call
 from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
@@ -344,9 +341,11 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
             time_call(runtime, "read", region.name, call, began).finish()
         else:
             timer = time_call(runtime, "read", region.name, call, began)
-            found = run(
-                runtime, _finish_read(region, runtime, keys, call, replies), timer
+            rest = Read(runtime, keys, copy=region.near_ttl != 0)
+            steps = rest.read(
+                rest.resume_compiled(call, replies), region.outage_timeout
             )
+            found = run(runtime, steps, timer)
     got = found[0]
     if got and (value := _decode_plain(region, got, monotonic())) is not MISSING:
         if got.tier is Tier.PEER:
@@ -356,33 +355,6 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
         return value
     cached = _count_remote(region, runtime, region.near_key(key), got)
     return cached.value if cached is not None and cached.fresh else default
-
-
-def _read_compiled(
-    region: Region, runtime: Runtime, keys: Keys, call: Call
-) -> Steps[list[ReadResult | Unanswered | None]]:
-    """Do `read_remote`, beginning with the requests of a compiled *call*."""
-    replies = []
-    if call.parts:
-        deadline = find_turn(runtime, call.parts, call.started)
-        replies = [*(yield SendRequests(call.parts, deadline))]
-    if call.take(replies):
-        return call.results
-    return (yield from _finish_read(region, runtime, keys, call, replies))
-
-
-def _finish_read(
-    region: Region, runtime: Runtime, keys: Keys, call: Call, replies: Replies
-) -> Steps[list[ReadResult | Unanswered | None]]:
-    """Return the results of a compiled *call* that its *replies* have not completed."""
-    deadline = call.started + runtime.config.request_timeout
-    made = list_attempts(
-        call, replies, deadline, find_turn(runtime, call.parts, call.started)
-    )
-    found = yield from resume_read(
-        runtime, keys, made, region.outage_timeout, copy=region.near_ttl != 0
-    )
-    return [kept or got for kept, got in zip(call.results, found, strict=True)]
 
 
 def look_up(
@@ -399,17 +371,12 @@ def look_up(
             cached = host_value(region, runtime, near_key, full, hashed)
         if not is_here or (cached is None and not _is_absent(runtime, full, hashed)):
             yield Subject("read", region.name, (hashed,))
-            keys, client, copy = ((full, hashed),), runtime.client, region.near_ttl != 0
-            if client and (call := client.read(keys, copy)):
-                (got,) = yield from _read_compiled(region, runtime, keys, call)
-            else:
-                got = yield from read_one(
-                    runtime,
-                    full,
-                    hashed,
-                    ask_owner=not copy,
-                    outage_timeout=region.outage_timeout,
-                )
+            (got,) = yield from read_remote(
+                runtime,
+                ((full, hashed),),
+                ask_owner=region.near_ttl == 0,
+                outage_timeout=region.outage_timeout,
+            )
             return _count_remote(region, runtime, near_key, got)
     if cached is None or not cached.fresh:
         region.counters.miss()
@@ -535,17 +502,13 @@ def _read_remote_values(
 ) -> Steps[int]:
     """Add the values of remote keys to *values*; return how many had no answer."""
     yield Subject("read", region.name, [hashed for _, hashed in located])
-    client, copy = runtime.client, region.near_ttl != 0
-    if client and (call := client.read(located, copy)):
-        found = yield from _read_compiled(region, runtime, located, call)
-    else:
-        found = yield from read_remote(
-            runtime,
-            located,
-            partial(_consume_plain, region, values, names),
-            ask_owner=not copy,
-            outage_timeout=region.outage_timeout,
-        )
+    found = yield from read_remote(
+        runtime,
+        located,
+        partial(_consume_plain, region, values, names),
+        ask_owner=region.near_ttl == 0,
+        outage_timeout=region.outage_timeout,
+    )
     unanswered, count_peer, count_host = 0, region.counters.peer, region.counters.host
     now, peer = monotonic(), Tier.PEER
     for key, (_, hashed), got in zip(names, located, found, strict=True):

@@ -1,6 +1,6 @@
 """Set, delete, touch and increment keys.
 
-Each operation is a generator of steps. `write` deals with everybody in this order:
+Each operation is a generator of steps. A `Write` deals with everybody in this order:
 
     1. The owner executes the write: this host's store, or another (`remote.writes`).
        With backups, this host first needs a witness for a conditional write.
@@ -17,9 +17,9 @@ stops waiting goes on in the background (`shielding`).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import compress
+from itertools import compress, repeat
 from time import perf_counter
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
@@ -31,14 +31,13 @@ from meshcache.errors import (
     PeerUnavailable,
     ValueTooLarge,
 )
-from meshcache.hashing import key_hash, partition_of
+from meshcache.hashing import key_hash
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
 from meshcache.operations.outbox import (
     abandon_writes,
     cancel_queued,
     find_queued,
-    is_dropped,
     list_failed,
     record_failures,
 )
@@ -57,6 +56,7 @@ from meshcache.operations.remote.writes import (
     WriteLog,
     find_witness,
     start_write,
+    write_locally,
     write_remote,
 )
 from meshcache.operations.shielding import await_detached, detach, resume, shield
@@ -73,326 +73,270 @@ from meshcache.store.changes import (
     DONE,
     NOT_OURS,
     NOTHING,
-    Clock,
     WriteResult,
-    apply_write,
     is_unconditional,
 )
-from meshcache.store.coherence.readers import StaleCopies
+from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.store.segment import LEFT, REMOVED
-from meshcache.store.store import LockUnavailable
+from meshcache.transport.streams import PeerRequest
 from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 
 Result = TypeVar("Result")
+Results: TypeAlias = list[WriteResult | Unreached]
 
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 
 IN_DOUBT: Final = Unreached("", unknown=True)
-DROPPED: Final = Unreached("", unknown=False)
 
 
 def write(
     region: Region, runtime: Runtime | None, verb: Verb, items: Sequence[Item]
-) -> Steps[Sequence[WriteResult | Unreached]]:
+) -> Steps[Results]:
     """Execute each item, and return the results in order.
 
     Raises:
         NodeClosed: the node is not running.
     """
-    steps = _write(region, runtime, verb, items)
     if runtime is None:
-        return steps
-    if runtime.detached.by_key:
-        turn = await_detached(region, runtime, verb, [item.key for item in items])
-        steps = _write_in_turn(runtime, verb, items, turn, steps)
+        return _write_without_node(region, verb, items)
+    steps = Write(region, runtime, verb, items).run_in_turn()
     return shield(region, runtime, steps, verb, items)
 
 
 def undo_later(region: Region, runtime: Runtime, item: Item) -> None:
     """Delete *item* in the background, after the detached write that may add it."""
-    verb, items = Verb.DELETE, [item]
-    turn = await_detached(region, runtime, verb, [item.key])
-    steps = _write(region, runtime, verb, items)
-    steps = _write_in_turn(runtime, verb, items, turn, steps)
-    detach(region, runtime, steps, verb, items, is_cleanup=True)
+    steps = Write(region, runtime, Verb.DELETE, [item]).run_in_turn()
+    detach(region, runtime, steps, Verb.DELETE, [item], is_cleanup=True)
 
 
-def _write_in_turn(
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    turn: Steps[None],
-    steps: Steps[Result],
-) -> Steps[Result]:
-    """Wait for the *turn* of *items*, and then write them with *steps*."""
-    try:
-        yield from turn
-    except BaseException:
-        abandon_writes(runtime, verb, items)
-        raise
-    return (yield from steps)
+def _write_without_node(
+    region: Region, verb: Verb, items: Sequence[Item]
+) -> Steps[Results]:
+    yield from ()
+    is_disabled = check_disabled(region, verb.name.lower())
+    get_result = _result_when_disabled if is_disabled else _result_when_ignored
+    return [get_result(verb, item) for item in items]
 
 
-def _write(
-    region: Region,
-    runtime: Runtime | None,
-    verb: Verb,
-    items: Sequence[Item],
-    earlier: Sequence[StaleCopies] = (),
-    *,
-    made: Made = (),
-) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Do `write` without a shield.
+@final
+class Write:
+    """The items of one call, from their owners to their backups. It has no shield.
 
-    The copies that *earlier* writes have outdated are dropped in the same round. A
-    compiled call may have *made* the first attempt for all items.
+    Attributes:
+        log: what its attempts have sent, and whom they have left to be told.
     """
-    if runtime is None:
-        is_disabled = check_disabled(region, verb.name.lower())
-        get_result = _result_when_disabled if is_disabled else _result_when_ignored
-        return [get_result(verb, item) for item in items]
-    if not made and (call := start_write(region, runtime, verb, items)):
-        yield Subject("write", region.name, call.list_hashes(), verb)
-        return (yield from _write_compiled(region, runtime, verb, items, earlier, call))
-    started, log = monotonic(), WriteLog([], [*earlier], [])
-    for attempt, _ in made:
-        log.sent.append(attempt.part)
-    keys = [(item.key, key_hash(item.key)) for item in items]
-    results = yield from _execute(region, runtime, verb, items, keys, log, made=made)
-    if not log.outdated and not log.executed:
-        return results
-    yield _describe(region, verb, keys)
-    return (yield from _finish(region, runtime, verb, items, results, log, started))
 
+    __slots__ = ("_items", "_region", "_runtime", "_verb", "log")
 
-def _execute(  # noqa: C901, PLR0917
-    region: Region,
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    keys: Keys,
-    log: WriteLog,
-    *,
-    made: Made = (),
-) -> Steps[list[WriteResult | Unreached]]:
-    """Have the owners execute the items, and keep the outbox in step with that."""
-    store, queued, remote = runtime.store, None, []
-    results: list[WriteResult | Unreached] = [NOT_OURS] * len(items)
-    try:
-        if runtime.recovery.pending and not made:
-            queued = yield from find_queued(runtime, verb, items)
-        if (began := monotonic()) >= store.shared.trusted_until:
-            subject = _describe(region, verb, keys)
-            yield from wait_until_caught_up(
-                runtime, subject, region.outage_timeout, log.since
-            )
-            began = monotonic()
-        for index, key in enumerate(keys):
-            if not made and store.holds(key[1]):
-                steps = _write_here(region, runtime, verb, items[index], key[1])
-                results[index] = yield from steps
-            if results[index] is NOT_OURS:
-                remote.append(index)
-            elif store.coherence.is_active:
-                log.add_local(runtime, key, results[index], began)
-        if remote:
-            yield _describe(region, verb, keys)
-            yield from await_cluster(region, runtime)
-            theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
-            writing = write_remote(region, runtime, verb, *theirs, log, made)
-            for index, result in zip(remote, (yield from writing), strict=True):
-                results[index] = result
-    except BaseException:
-        unconfirmed = (done is NOT_OURS or runtime.has_backups for done in results)
-        abandon_writes(runtime, verb, [*compress(items, unconfirmed)], log.sent)
-        raise
-    if Unreached in map(type, results):
-        yield from _queue_unconfirmed(runtime, verb, items, results, log)
-    if queued:
-        yield from cancel_queued(runtime, queued, results)
-    return results
+    def __init__(
+        self, region: Region, runtime: Runtime, verb: Verb, items: Sequence[Item]
+    ) -> None:
+        self._region = region
+        self._runtime = runtime
+        self._verb = verb
+        self._items = items
+        self.log = WriteLog([], [], [])
 
+    def run_in_turn(self) -> Steps[Results]:
+        """Do `run`, after the writes of the same keys that are detached by now."""
+        if not self._runtime.detached.by_key:
+            return self.run()
+        keys = [item.key for item in self._items]
+        return self.run(await_detached(self._region, self._runtime, self._verb, keys))
 
-def _write_here(
-    region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
-) -> Steps[WriteResult | Unreached]:
-    """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
-    if is_dropped(verb, item):
-        return DROPPED
-    needs_witness = runtime.ownership.awaits_backups and not is_unconditional(
-        verb, item
-    )
-    if needs_witness and runtime.lacks_witness(monotonic()):
-        yield Subject("write", region.name, (hashed,), verb)
-        if not (yield from find_witness(runtime)):
-            # The route of a partition that is served here can be out of date.
-            routes = runtime.router.routes
-            routes.record_owner([partition_of(hashed)], runtime.me.host_id)
-            return CUT_OFF if region.lenient else NOT_OURS
-    try:
-        clock = Clock(monotonic(), time_ns())
-        return (yield from apply_write(runtime.store, verb, item, hashed, clock))
-    except LockUnavailable:
-        record_silence()
-        if runtime.store.closed:
-            report_stopped(region, verb.name.lower())
-        elif runtime.store.keeps_entries and not region.lenient:
-            return NOT_OURS  # A failure would cost the key its value.
-        return BLOCKED
+    def run(self, turn: Steps[None] | None = None) -> Steps[Results]:
+        """Take the items through all stages, once their *turn* has come."""
+        try:
+            yield from turn or ()
+        except BaseException:
+            self._abandon(self._items)
+            raise
+        call = start_write(self._region, self._runtime, self._verb, self._items)
+        if call is None:
+            return (yield from self.finish(None))
+        yield Subject("write", self._region.name, call.list_hashes(), self._verb)
+        return (yield from self.send(call))
 
-
-def _queue_unconfirmed(
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    results: list[WriteResult | Unreached],
-    log: WriteLog,
-) -> Steps[None]:
-    """Have the keys of failed writes deleted, at their owners and in their backups."""
-    # Before any wait for readers, which a crash could end.
-    yield from drop_copies(runtime, log.outdated, wait=False)
-    yield from record_failures(runtime, verb, items, results)
-    if runtime.has_backups:  # Or a backup would keep answering for a silent owner.
-        failed = list_failed(verb, items, results)
-        log.executed += (ExecutedWrite(k, key_hash(k), 0, None) for k in failed)
-
-
-def _finish(  # noqa: PLR0917
-    region: Region,
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    results: list[WriteResult | Unreached],
-    log: WriteLog,
-    started: float,
-) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Tell the readers and the backups, and repeat the writes that are in doubt."""
-    log.executed = _select_backed_up(region, runtime, verb, items, log.executed)
-    log.is_conditional = not all(is_unconditional(verb, item) for item in items)
-    try:
-        doubtful = yield from tell_holders(region, runtime, log)
-    except BaseException:
-        if log.executed:  # A backup would bring the old value back if the owner died.
-            abandon_writes(runtime, verb, items)
-        raise
-    if doubtful:
-        indexes = [index for index, item in enumerate(items) if item.key in doubtful]
-        again = [items[index] for index in indexes]
-        repeated = yield from _repeat(region, runtime, verb, again, started)
-        for index, result in zip(indexes, repeated, strict=True):
-            results[index] = result
-    return results
-
-
-def _select_backed_up(
-    region: Region,
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    executed: list[ExecutedWrite],
-) -> list[ExecutedWrite]:
-    """Return the writes that must wait for backups; leave the rest to the stream."""
-    changes = [each for each in executed if each.version or not each.owner]
-    if region.waits_for_backup or (verb is Verb.SET and items[0].when == When.NOTHING):
-        return changes
-    leave_to_stream(runtime, [c for c in changes if c.value is not None or c.must_read])
-    return [each for each in changes if each.value is None and not each.must_read]
-
-
-def tell_holders(region: Region, runtime: Runtime, log: WriteLog) -> Steps[set[bytes]]:
-    """Tell the hosts with copies and with backups; return the keys left in doubt."""
-    doubtful: set[bytes] = set()
-    drops = drop_copies(runtime, log.outdated, wait=region.waits_for_readers)
-    if not log.executed:
-        yield from drops
-        return doubtful
-    updates = update_backups(
-        runtime, log.executed, doubtful, are_conditional=log.is_conditional
-    )
-    if log.outdated:
-        yield from run_together(drops, updates)
-    else:
-        yield from updates
-    return doubtful
-
-
-def _repeat(
-    region: Region, runtime: Runtime, verb: Verb, items: list[Item], started: float
-) -> Steps[list[WriteResult | Unreached]]:
-    """Execute writes again whose owner has failed before their backups had them."""
-    results: list[WriteResult | Unreached] = [IN_DOUBT] * len(items)
-    wait = OutageWait(runtime, started, region.outage_timeout)
-    left = [index for index, item in enumerate(items) if is_unconditional(verb, item)]
-    try:
-        while left and not region.lenient and (yield from wait.pause()):
-            again, log = [items[index] for index in left], WriteLog(since=started)
-            keys = [(item.key, key_hash(item.key)) for item in again]
-            repeated = yield from _execute(region, runtime, verb, again, keys, log)
-            log.executed = _select_backed_up(region, runtime, verb, again, log.executed)
-            doubtful = yield from tell_holders(region, runtime, log)
-            for index, result in zip(left, repeated, strict=True):
-                if isinstance(result, WriteResult) and items[index].key not in doubtful:
-                    results[index] = result
-            left = [index for index in left if items[index].key in doubtful]
-    except BaseException:
-        abandon_writes(runtime, verb, [items[index] for index in left])
-        raise
-    wait.record_success()
-    record_silence()
-    yield from record_failures(runtime, verb, items, results)
-    return results
-
-
-def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:
-    return Subject("write", region.name, [hashed for _, hashed in keys], verb)
-
-
-# --- The same, with the compiled client's first attempt -------------------------------
-
-
-def _write_compiled(  # noqa: PLR0917
-    region: Region,
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    earlier: Sequence[StaleCopies],
-    call: Call,
-) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Do `write`, beginning with the requests of a compiled *call*."""
-    deadline = call.started + runtime.config.request_timeout
-    try:
-        replies = [*(yield SendRequests(call.parts, deadline))]
-        made = () if call.take(replies) else list_attempts(call, replies, deadline)
-    except BaseException:
-        abandon_writes(runtime, verb, items, call.parts)
-        raise
-    if made:
-        return (yield from _write(region, runtime, verb, items, earlier, made=made))
-    if not (earlier or call.outdated or call.executed):
+    def send(self, call: Call) -> Steps[Results]:
+        """Make the compiled attempt, and `finish`."""
+        deadline = call.started + self._runtime.config.request_timeout
+        try:
+            replies = [*(yield SendRequests(call.parts, deadline))]
+            made = () if call.take(replies) else list_attempts(call, replies, deadline)
+        except BaseException:
+            self._abandon(self._items, call.parts)
+            raise
+        if made or call.outdated or call.executed or self.log.outdated:
+            return (yield from self.finish(call, made))
         return call.results
-    return (yield from _finish_compiled(region, runtime, verb, items, earlier, call))
 
+    def finish(self, call: Call | None, made: Made = ()) -> Steps[Results]:
+        """Do all that a compiled *call* has left. It has *made* failed attempts."""
+        log = self.log
+        if call is None or made:
+            started = monotonic()
+            results = yield from self.execute(made)
+        else:
+            started, results = call.started, call.results
+            log.outdated += call.outdated
+            log.executed += call.executed
+        if log.outdated or log.executed:
+            yield from self.confirm(results, started)
+        return results
 
-def _finish_compiled(  # noqa: PLR0917
-    region: Region,
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    earlier: Sequence[StaleCopies],
-    call: Call,
-) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Do `_finish` for a compiled *call* whose owners have all answered."""
-    results, outdated = call.results, [*earlier, *call.outdated]
-    if call.executed:
-        log = WriteLog(call.parts, outdated, call.executed)
-        return (
-            yield from _finish(region, runtime, verb, items, results, log, call.started)
+    def execute(self, made: Made = ()) -> Steps[Results]:
+        """Have the owners execute the items, and keep the outbox in step with that."""
+        region, runtime, items, log = self._region, self._runtime, self._items, self.log
+        keys, queued = [(item.key, key_hash(item.key)) for item in items], None
+        results: Results = [NOT_OURS] * len(items)
+        try:
+            log.sent += [attempt.part for attempt, _ in made]
+            if runtime.recovery.pending and not made:
+                queued = yield from find_queued(runtime, self._verb, items)
+            if monotonic() >= runtime.store.shared.trusted_until:
+                yield from wait_until_caught_up(
+                    runtime, self._describe(keys), region.outage_timeout, log.since
+                )
+            if made:
+                left = [*range(len(keys))]
+            else:
+                left = yield from self._execute_here(keys, results)
+            if left:
+                yield self._describe(keys)
+                yield from await_cluster(region, runtime)
+                theirs = [*map(items.__getitem__, left)], [*map(keys.__getitem__, left)]
+                writing = write_remote(region, runtime, self._verb, *theirs, log, made)
+                for index, result in zip(left, (yield from writing), strict=True):
+                    results[index] = result
+        except BaseException:
+            unconfirmed = (done is NOT_OURS or runtime.has_backups for done in results)
+            self._abandon([*compress(items, unconfirmed)], log.sent)
+            raise
+        if Unreached in map(type, results):
+            yield from self._queue_unconfirmed(results)
+        if queued:
+            yield from cancel_queued(runtime, queued, results)
+        if log.outdated or log.executed:
+            yield self._describe(keys)
+        return results
+
+    def _execute_here(self, keys: Keys, results: Results) -> Steps[list[int]]:
+        """Execute the items of this host; return those that need the retry loop."""
+        region, runtime, verb = self._region, self._runtime, self._verb
+        store, left, began = runtime.store, [], monotonic()
+        for index, item in enumerate(self._items):
+            result: WriteResult | Unreached = NOT_OURS
+            if store.holds(hashed := keys[index][1]):
+                result = yield from write_locally(
+                    region, runtime, verb, item, hashed, log=self.log, began=began
+                )
+            if result is BLOCKED and store.closed:
+                report_stopped(region, verb.name.lower())
+            elif result is CUT_OFF or (result is BLOCKED and store.keeps_entries):
+                result = result if region.lenient else NOT_OURS
+            if result is NOT_OURS:
+                left.append(index)
+            results[index] = result
+        return left
+
+    def _queue_unconfirmed(self, results: Results) -> Steps[None]:
+        """Have the keys of failed writes deleted, at their owners and in backups."""
+        runtime, log = self._runtime, self.log
+        # Before any wait for readers, which a crash could end.
+        yield from drop_copies(runtime, log.outdated, wait=False)
+        yield from record_failures(runtime, self._verb, self._items, results)
+        if runtime.has_backups:  # Or a backup would keep answering for a silent owner.
+            failed = list_failed(self._verb, self._items, results)
+            log.executed += (ExecutedWrite(k, key_hash(k), 0, None) for k in failed)
+
+    def confirm(self, results: Results, started: float) -> Steps[None]:
+        """Tell the readers and the backups, and repeat the writes that are in doubt."""
+        log, verb = self.log, self._verb
+        log.is_conditional = not all(map(is_unconditional, repeat(verb), self._items))
+        self._select_backed_up()
+        try:
+            doubtful = yield from self.tell_holders()
+        except BaseException:
+            if log.executed:  # A backup would bring the old value back.
+                self._abandon(self._items)
+            raise
+        if doubtful:
+            yield from self._repeat(doubtful, results, started)
+
+    def _select_backed_up(self) -> None:
+        """Keep the writes that must wait for backups; leave the rest to the stream."""
+        log = self.log
+        changes = [each for each in log.executed if each.version or not each.owner]
+        if (
+            changes
+            and not self._region.waits_for_backup
+            and not (self._verb is Verb.SET and self._items[0].when == When.NOTHING)
+        ):
+            values = [c for c in changes if c.value is not None or c.must_read]
+            leave_to_stream(self._runtime, values)
+            changes = [c for c in changes if c.value is None and not c.must_read]
+        log.executed = changes
+
+    def tell_holders(self) -> Steps[set[bytes]]:
+        """Tell the hosts with copies and with backups; return the keys in doubt."""
+        runtime, log, doubtful = self._runtime, self.log, set[bytes]()
+        drops = drop_copies(runtime, log.outdated, wait=self._region.waits_for_readers)
+        if not log.executed:
+            yield from drops
+            return doubtful
+        updates = update_backups(
+            runtime, log.executed, doubtful, are_conditional=log.is_conditional
         )
-    if outdated:
-        yield from drop_copies(runtime, outdated, wait=region.waits_for_readers)
-    return results
+        yield from run_together(drops, updates) if log.outdated else updates
+        return doubtful
+
+    def _repeat(
+        self, doubtful: set[bytes], results: Results, started: float
+    ) -> Steps[None]:
+        """Execute writes again whose owner has failed before their backups had them."""
+        region, runtime, verb = self._region, self._runtime, self._verb
+        items = {i: item for i, item in enumerate(self._items) if item.key in doubtful}
+        for index in items:
+            results[index] = IN_DOUBT
+        wait = OutageWait(runtime, started, region.outage_timeout)
+        left = {i: item for i, item in items.items() if is_unconditional(verb, item)}
+        try:
+            while left and not region.lenient and (yield from wait.pause()):
+                again = Write(region, runtime, verb, [*left.values()])
+                again.log.since = started
+                repeated = yield from again.execute()
+                again._select_backed_up()
+                doubtful = yield from again.tell_holders()
+                for (index, item), result in zip(left.items(), repeated, strict=True):
+                    if isinstance(result, WriteResult) and item.key not in doubtful:
+                        results[index] = result
+                left = {i: item for i, item in left.items() if item.key in doubtful}
+        except BaseException:
+            self._abandon([*left.values()])
+            raise
+        wait.record_success()
+        record_silence()
+        outcomes = [*map(results.__getitem__, items)]
+        yield from record_failures(runtime, verb, [*items.values()], outcomes)
+
+    def _abandon(self, items: Sequence[Item], sent: Sequence[PeerRequest] = ()) -> None:
+        abandon_writes(self._runtime, self._verb, items, sent)
+
+    def _describe(self, keys: Keys) -> Subject:
+        return Subject("write", self._region.name, [h for _, h in keys], self._verb)
+
+
+def drop_own_copies(
+    region: Region, runtime: Runtime, hashed: int, holders: Holders, result: Result
+) -> Steps[Result]:
+    """Finish a `Runtime.set_now` that has left *holders*, and return *result*."""
+    yield Subject("write", region.name, (hashed,))
+    outdated = [StaleCopies(hashed, runtime.me.store, holders)]
+    drops = drop_copies(runtime, outdated, wait=region.waits_for_readers)
+    yield from shield(region, runtime, drops)
+    return result
 
 
 def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
@@ -415,7 +359,7 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
         made = () if call.take(replies) else list_attempts(call, replies, deadline)
     except BaseException:
         if replies is None:
-            steps = _write_compiled(region, runtime, Verb.SET, items, (), call)
+            steps = Write(region, runtime, Verb.SET, items).send(call)
             detach(
                 region, runtime, resume(runtime, steps, next(steps)), Verb.SET, items
             )
@@ -423,14 +367,11 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
             abandon_writes(runtime, Verb.SET, items, call.parts)
         time_call(runtime, "write", region.name, call, began, Verb.SET).finish()
         raise
-    results: Sequence[WriteResult | Unreached] = call.results
+    results: Results = call.results
     is_done = not (made or call.outdated or call.executed)
     if not is_done or (seconds := perf_counter() - began) >= SLOW_SECONDS:
         timer = time_call(runtime, "write", region.name, call, began, Verb.SET)
-        if made:
-            steps = _write(region, runtime, Verb.SET, items, made=made)
-        else:
-            steps = _finish_compiled(region, runtime, Verb.SET, items, (), call)
+        steps = Write(region, runtime, Verb.SET, items).finish(call, made)
         results = run(runtime, shield(region, runtime, steps, Verb.SET, items), timer)
     else:
         runtime.calls.count("write", seconds)
@@ -567,7 +508,12 @@ def _write_slice(  # noqa: PLR0917
         else Item(keys[index], value, ttl_of(expires[index], now))
         for index in left
     ]
-    results = yield from _write(region, runtime, verb, items, outdated)
+    if runtime is None:
+        results = yield from _write_without_node(region, verb, items)
+    else:
+        rest = Write(region, runtime, verb, items)
+        rest.log.outdated = outdated  # Those copies are dropped in the same round.
+        results = yield from rest.run()
     positions = [start + index for index in left] if start else left
     return removed, list(zip(positions, items, results, strict=True))
 
@@ -584,22 +530,24 @@ def delete_many(
     return count + sum(result.status is Status.HIT for result in results)
 
 
-def back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
-    """Send a key's entry to its backups, as after a load that has replaced a value."""
-    if runtime.has_backups and region.waits_for_backup:
-        yield from shield(region, runtime, _back_up_entry(region, runtime, key))
+def back_up_entries(region: Region, runtime: Runtime, keys: list[bytes]) -> Steps[None]:
+    """Send entries to their backups, as after a load that has replaced their values."""
+    if keys and runtime.has_backups and region.waits_for_backup:
+        yield from shield(region, runtime, _back_up_entries(region, runtime, keys))
 
 
-def _back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
-    hashed, log = key_hash(key), WriteLog()
-    if runtime.store.holds(hashed) and not (yield from find_witness(runtime)):
+def _back_up_entries(
+    region: Region, runtime: Runtime, keys: list[bytes]
+) -> Steps[None]:
+    is_here = any(map(runtime.store.holds, map(key_hash, keys)))
+    if is_here and not (yield from find_witness(runtime)):
         return  # This host is cut off, and discards its loads when it returns.
-    # No entry has this version, so the owner only names the backup hosts.
-    probe = Item(key, b"", 0, when=1)
-    yield from _execute(region, runtime, Verb.SET, [probe], [(key, hashed)], log)
-    for each in log.executed:
+    # No entry has this version, so the owners only name the backup hosts.
+    probe = Write(region, runtime, Verb.SET, [Item(k, b"", 0, when=1) for k in keys])
+    yield from probe.execute()
+    for each in probe.log.executed:
         each.must_read = not each.version
-    yield from tell_holders(region, runtime, log)
+    yield from probe.tell_holders()
 
 
 # --- Results and errors ---------------------------------------------------------------

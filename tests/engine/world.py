@@ -465,7 +465,7 @@ class World:
             self.loads[key] += 1
             return origin()
 
-        op = LoadKey(key, key_hash(key), "", 0, b"", (), 30.0)
+        op = LoadKey(key, key_hash(key), 30.0)
         loader = Loader(read_origin, seconds)
         wanted = loads.LoadRequest(key, op, loader, StorePolicy(), {})
         return (yield from loads.load(*self._raw(seat), wanted))

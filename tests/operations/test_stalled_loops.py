@@ -31,25 +31,6 @@ def thread():
         yield pool
 
 
-def test_a_waiter_takes_over_the_load_of_a_stalled_loop(look_on, thread):
-    users, begun = meshcache.Cache("users"), asyncio.Event()
-
-    async def load():
-        begun.set()
-        await asyncio.sleep(0)
-        return "of the loop"
-
-    async def main():
-        first = asyncio.create_task(users.aget_or_load("k", load))
-        await begun.wait()
-        # From here on this loop does nothing but wait for the thread.
-        other = thread.submit(users.get_or_load, "k", lambda: "of the thread")
-        look_on(other)
-        return other.result(10), await first, await users.aget("k")
-
-    assert ("of the thread", "of the loop", "of the thread") == asyncio.run(main())
-
-
 def test_a_waiter_takes_over_the_load_of_a_stopped_loop(look_on, thread):
     users, loop = meshcache.Cache("users"), asyncio.new_event_loop()
 

@@ -27,8 +27,6 @@ from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Outcome
-from meshcache.errors import RecursiveLoad
-from meshcache.interrupts import is_interrupt
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.audit import MAX_AUDITS, start_audit
 from meshcache.operations.loads.claims import LeaseClaims
@@ -38,6 +36,8 @@ from meshcache.operations.loads.lease import (
     PendingLoad,
     acquire_local,
     fail_loads,
+    may_serve_stale,
+    run_loader,
 )
 from meshcache.operations.loads.single import (
     Deferred,
@@ -64,6 +64,7 @@ from meshcache.operations.remote.leases import try_acquire_remote
 from meshcache.operations.remote.retry import SLICE_KEYS
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.operations.timing import Subject
+from meshcache.operations.writes import back_up_entries
 from meshcache.redaction import describe_callable
 from meshcache.results import (
     UNSHARED_LOAD,
@@ -72,6 +73,7 @@ from meshcache.results import (
     LoadKey,
     OwnerChanged,
     ReadResult,
+    Tier,
 )
 from meshcache.runtime.loading.chain import (
     MAX_DEPTH,
@@ -80,6 +82,7 @@ from meshcache.runtime.loading.chain import (
     loading,
 )
 from meshcache.runtime.loading.failures import BUILTIN
+from meshcache.runtime.metrics import tracing
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import LoadLease as StoreLease
 
@@ -186,14 +189,24 @@ class _BatchLoad:
             steps = self._fetch_missing(runtime, missing, values)
             if wrap := self.batch.wrap_fetch:
                 steps = wrap(runtime, [key.key for key in missing], steps)
-            yield from steps
+            yield from self._trace(steps)
         elif missing:
-            yield from self._load(missing, {})
+            yield from self._trace(self._load(missing, {}))
         for key, cached in self.found.items():
             values[key] = record_read(region, cached).value
         for _ in range(len(keys) - len(values)):
             region.counters.miss()
         return {key: values[key] for key in keys if key in values}
+
+    def _trace(self, steps: Steps[None]) -> Steps[None]:
+        """Run *steps* in a span, which names the farthest tier that has answered."""
+        if (tracer := tracing.tracer()) is None:
+            yield from steps
+            return
+        with tracer.read(self.region.name) as span:
+            yield from steps
+            tiers = {cached.got.tier for cached in self.found.values()}
+            span.answered(max(tiers, key=[*Tier].index, default=Tier.FILL).value)
 
     def _audit_sample(self, runtime: Runtime, keys: list[Any]) -> Steps[None]:
         region, random = self.region, self.region.random
@@ -207,7 +220,7 @@ class _BatchLoad:
         located, tags = region.locate_key(runtime, key), batch.policy.tags
         if batch.tags_of is not None:
             tags = region.tag_hashes(batch.tags_of(key))
-        op = LoadKey(*located, "", 0, b"", self.chain, batch.timeout, tags=tags)
+        op = LoadKey(*located, batch.timeout, self.chain, tags=tags)
         return _Key(key, region.near_key(key), op)
 
     def _fetch_missing(
@@ -226,7 +239,9 @@ class _BatchLoad:
         if unknown:
             yield from late.execute(0.0)
         others = yield from self.load_in_chunks(runtime, unknown)
-        yield from _BatchRefresh(self, runtime, self.stale).execute(0.0)
+        is_backing_off = runtime.background.is_backing_off
+        due = [key for key in self.stale if not is_backing_off(key.op.key)]
+        yield from _BatchRefresh(self, runtime, due).execute(0.0)
         found_late, others = self._split_fallbacks(runtime, others)
         try:
             yield from self._await_others(runtime, others, values)
@@ -283,14 +298,14 @@ class _BatchLoad:
         late: list[_Key] = []
         others: list[_Key] = []
         for key in keys:
-            if not self.region.freshness.soft_timeout or not key.has_fallback:
+            if key.old is None or not key.has_fallback:
                 others.append(key)
                 continue
             check_recursion(self.region, key.op)
-            if not runtime.background.is_backing_off(key.op.key):
-                late.append(key)
-            elif key.old is not None:
+            if runtime.background.is_backing_off(key.op.key):
                 self.found[key.key] = key.old
+            else:
+                (late if self.region.freshness.soft_timeout else others).append(key)
         return _BatchRefresh(self, runtime, late), others
 
     def _try_use(self, key: _Key, cached: CachedValue | None) -> bool:
@@ -354,6 +369,9 @@ class _BatchLoad:
                         lease.replaces = key.old.got.version
         if leased:
             yield from self._load(leased, leases)
+            stored = (key for key in leased if self.found.get(key.key) is not key.old)
+            replaced = [key.op.key for key in stored if key.old]
+            yield from back_up_entries(region, runtime, replaced)
         if undecodable:
             others += yield from self._load_chunk(runtime, undecodable)
         return others
@@ -395,7 +413,6 @@ class _BatchLoad:
     def _load(self, keys: list[_Key], leases: dict[Any, PendingLoad]) -> Steps[None]:
         """Call the loader for *keys*, and complete their leases."""
         batch = self.batch
-        self.region.counters.loads()
         # Half the depth is left for nested loads. Recursion into a key that is cut off
         # here is not detected, and ends in a timeout.
         chain = (*self.chain, *(key.op.hashed for key in keys))[: MAX_DEPTH // 2]
@@ -407,10 +424,8 @@ class _BatchLoad:
         failed: BaseException = Absent()
         try:
             step = CallLoader(loader, scope, batch.timeout)
-            try:
-                loaded = _check_mapping(batch.loader, (yield step))
-            finally:
-                self.region.counters.record_load_time(started, len(keys))
+            running = run_loader(self.region, step, leases.values(), keys=len(keys))
+            loaded = _check_mapping(batch.loader, (yield from running))
             self._check_shareable(scope)
             cost = monotonic() - started
             present = [key for key in keys if key.key in loaded]
@@ -430,7 +445,7 @@ class _BatchLoad:
                 self.found[key] = cached
         except BaseException as error:
             failed = error
-            if is_interrupt(error) or not self._fall_back(keys):
+            if not (may_serve_stale(error) and self._fall_back(keys, leases)):
                 raise
         finally:
             yield from fail_loads([*leases.values()], failed, scope)
@@ -450,8 +465,11 @@ class _BatchLoad:
         if scope.private and not self.read:
             raise RefreshDiscarded
 
-    def _fall_back(self, keys: list[_Key]) -> bool:
+    def _fall_back(self, keys: list[_Key], leases: dict[Any, PendingLoad]) -> bool:
         """Use stale values after a failed load; False if a key has none."""
+        for key in keys:
+            if key.has_fallback and key.key in leases:
+                leases[key.key].runtime.background.record_failure(key.op.key)
         if not self.read or not all(key.has_fallback for key in keys):
             return False
         self.region.counters.raised()
@@ -489,7 +507,7 @@ class _BatchRefresh:
         try:
             loaded = yield Refresh(name, self._steps, max(max_wait, 0.0))
         except Exception as error:  # The stale values are served instead.
-            if isinstance(error, RecursiveLoad) or is_interrupt(error):
+            if not may_serve_stale(error):
                 raise
             self._loading.region.counters.raised()
         else:

@@ -18,11 +18,17 @@ from meshcache.codec.envelope import tags_of
 from meshcache.codec.failure import ABSENT_FAILURE, Failure
 from meshcache.engine.ops import EndLoad, Outcome
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
-from meshcache.interrupts import is_interrupt
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.claims import LeaseClaims
 from meshcache.operations.loads.hooks import wrap_in_hooks
-from meshcache.operations.loads.lease import Absent, PendingLoad, acquire, fail_loads
+from meshcache.operations.loads.lease import (
+    Absent,
+    PendingLoad,
+    acquire,
+    fail_loads,
+    may_serve_stale,
+    run_loader,
+)
 from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
@@ -166,7 +172,8 @@ def _read(
     except Absent:
         raise
     except Exception:
-        region.counters.raised()
+        if request.claims is None:  # A batch counts its own.
+            region.counters.raised()
         raise
     if span is not None:
         span.answered(cached.got.tier.value)
@@ -294,7 +301,7 @@ def _load_or_serve_stale(
         if newer is PENDING or newer.failure is None:
             return record_read(region, cached if newer is PENDING else newer)
     except Exception as error:
-        if isinstance(error, RecursiveLoad) or is_interrupt(error):
+        if not may_serve_stale(error):
             raise
     region.counters.raised()
     background.record_failure(key)
@@ -384,13 +391,10 @@ def load_with_lease(
     scope, started = _create_scope(region, op), monotonic()
     try:
         _check_arguments(request, scope)  # They may have changed during the wait.
-        region.counters.loads()
         try:
-            value = yield CallLoader(
-                request.loader, scope, op.timeout, pending.release_if_awaited
-            )
+            step = CallLoader(request.loader, scope, op.timeout)
+            value = yield from run_loader(region, step, [pending])
         finally:
-            region.counters.record_load_time(started)
             if request.in_background:
                 _check_arguments(request, scope)
         return (yield from pending.complete(value, monotonic() - started, scope))
@@ -401,12 +405,8 @@ def load_with_lease(
 
 def load_unshared(region: Region, request: LoadRequest) -> Steps[CachedValue]:
     """Run the loader for this caller only, without a lease."""
-    region.counters.loads()
-    scope, started = _create_scope(region, request.op), monotonic()
-    try:
-        value = yield CallLoader(request.loader, scope, request.op.timeout)
-    finally:
-        region.counters.record_load_time(started)
+    scope, timeout = _create_scope(region, request.op), request.op.timeout
+    value = yield from run_loader(region, CallLoader(request.loader, scope, timeout))
     if request.in_background:
         _check_arguments(request, scope)
     return CachedValue(value, Age.FRESH, UNSTORED)

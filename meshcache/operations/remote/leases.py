@@ -19,7 +19,6 @@ from meshcache.operations.lookups import Keys
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import (
     Lookup,
-    ask_once,
     decode_hit,
 )
 from meshcache.operations.remote.retry import (
@@ -28,8 +27,6 @@ from meshcache.operations.remote.retry import (
     IndexedItem,
     find_busy_deadline,
     find_turn,
-    find_upstream,
-    list_attempts,
 )
 from meshcache.operations.steps import SendRequests, Steps
 from meshcache.results import (
@@ -43,6 +40,7 @@ from meshcache.results import (
     Tier,
     TimedOut,
 )
+from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import (
@@ -86,36 +84,24 @@ def acquire_remote(
     got = read_copy(runtime, op.key, op.hashed) if copy else None
     if got is not None and got.version > op.newer_than:
         return got
-    first = None
-    if not op.loader:
-        first, got = yield from _ask_for_lease(runtime, op, copy=copy)
-        if got is not None:
-            return got
-        if first and first.items and first.items[0][0] == LEASED:
-            return _decode_lease(first.items[0])
-    (found,) = yield from _Load(runtime, op, until, copy=copy).look_up([0], first)
-    return found
+    first = None if op.loader else _start_take(runtime, op, copy=copy)
+    if first:
+        until_turn = find_turn(runtime, first.parts, first.started)
+        replies = [*(yield SendRequests(first.parts, until_turn))]
+        if first.take(replies):
+            return first.results[0] or _decode_lease(replies[0][0])
+    call = _Load(runtime, op, until, copy=copy)
+    indexes = call.resume_compiled(first, replies) if first else [0]
+    return (yield from call.look_up(indexes))[0]
 
 
-def _ask_for_lease(
-    runtime: Runtime, op: LoadKey, *, copy: bool
-) -> Steps[tuple[Attempt | None, ReadResult | None]]:
-    """Do `ask_once` for a `TAKE`, unless the first attempt needs more than that."""
-    key, client = (op.key, op.hashed), runtime.client
+def _start_take(runtime: Runtime, op: LoadKey, *, copy: bool) -> Call | None:
+    """Return the compiled attempt at a key's value or lease, if there is one."""
+    if runtime.client is None:
+        return None
     header = encode_lease_request(runtime.me.node_id, op.timeout, op.tags)
     want = encode_want(op.key, op.newer_than)
-    if client and (call := client.acquire((key,), copy, header, want)):
-        deadline = call.started + runtime.config.request_timeout
-        until = find_turn(runtime, call.parts, call.started)
-        (items,) = replies = [*(yield SendRequests(call.parts, until))]
-        if call.take(replies):
-            return Attempt(call.parts[0], deadline, items), call.results[0]
-        return list_attempts(call, replies, deadline, until)[0][0], None
-    upstream = find_upstream(runtime, op.hashed)
-    if upstream is None or runtime.recovery.pending:
-        return None, None
-    part = PeerRequest(upstream, TAKE, (header, want))
-    return (yield from ask_once(runtime, part, key, copy=copy))
+    return runtime.client.acquire(((op.key, op.hashed),), copy, header, want)
 
 
 def try_acquire_remote(
@@ -298,6 +284,11 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         self._reply_by = until + (op.timeout - op.max_wait)
         self._sent_at = 0.0
         self._runner: Upstream | None = None
+
+    def compute_reply_deadline(self) -> float:
+        if self.kind == TAKE and not self._is_retrying:  # As in the compiled attempt.
+            return monotonic() + self.runtime.config.request_timeout
+        return super().compute_reply_deadline()
 
     def send(self, indexes: list[int]) -> Steps[None]:
         if self.kind == LOAD:

@@ -27,13 +27,13 @@ from meshcache.operations.remote.copies import CopyRequest, read_copy
 from meshcache.operations.remote.retry import (
     Attempt,
     IndexedItem,
-    Made,
     RemoteCall,
     find_turn,
-    find_upstream,
+    list_attempts,
 )
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
+from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
@@ -62,43 +62,14 @@ def read_one(
     With *ask_owner*, neither use a copy nor keep one. Unless it *waits*, the read gives
     up after `request_timeout`.
     """
-    if not ask_owner and (copy := read_copy(runtime, key, hashed)):
-        return copy
-    upstream, first = find_upstream(runtime, hashed), None
-    if upstream is not None and not runtime.recovery.pending:
-        part = PeerRequest(upstream, READ, (key,))
-        first, found = yield from ask_once(
-            runtime, part, (key, hashed), copy=not ask_owner
-        )
-        if found is not None or (first.items and first.items[0][0] == MISS):
-            return found
-    call = _Read(runtime, ((key, hashed),), copy=not ask_owner)
-    return (yield from call.read([0], first, outage_timeout, waits=waits))[0]
-
-
-def ask_once(
-    runtime: Runtime, part: PeerRequest, key: tuple[bytes, int], *, copy: bool
-) -> Steps[tuple[Attempt, ReadResult | None]]:
-    """Send the first request for one key; return the attempt, and the value of a hit.
-
-    That attempt nearly always succeeds, and needs none of a batch's lists.
-    """
-    copies, request, found = runtime.store.copies, None, None
-    if copy and copies.scores.is_worth_copying(key[1]):
-        request = CopyRequest.start(runtime, cast("Upstream", part.upstream))
-    now = monotonic()
-    deadline = now + runtime.config.request_timeout
-    until = find_turn(runtime, [part], now)
-    if request is None:
-        (items,) = yield SendRequests([part], until)
-        if items and (found := decode_hit(items[0])) and copy:
-            copies.scores.record_read(key[1], found.version)
-    else:
-        stamp = copies.make_stamp(key[1])
-        (items,) = yield SendRequests([request.wrap(part)], until)
-        if (items := request.unwrap(items)) and items[0][0] == HIT:
-            found = request.keep(key, items[0], stamp)
-    return Attempt(part, deadline, items, until), found
+    reading = read_remote(
+        runtime,
+        ((key, hashed),),
+        ask_owner=ask_owner,
+        waits=waits,
+        outage_timeout=outage_timeout,
+    )
+    return (yield from reading)[0]
 
 
 def read_remote(
@@ -115,23 +86,19 @@ def read_remote(
 
     *count_bytes* gets the size of each value as it arrives, and may raise to stop.
     """
-    is_bulk = ask_owner and not runtime.recovery.pending
-    call = _Read(runtime, keys, consume if is_bulk else None, copy=not ask_owner)
+    client, first = None if count_bytes else runtime.client, None
+    if client and (first := client.read(keys, not ask_owner)):
+        replies = []
+        if first.parts:
+            until = find_turn(runtime, first.parts, first.started)
+            replies = [*(yield SendRequests(first.parts, until))]
+        if first.take(replies):
+            return first.results
+    is_bulk = ask_owner and not (first or runtime.recovery.pending)
+    call = Read(runtime, keys, consume if is_bulk else None, copy=not ask_owner)
     call.count_bytes = count_bytes
-    return call.read(call.read_copies(), None, outage_timeout, waits=waits)
-
-
-def resume_read(
-    runtime: Runtime,
-    keys: Keys,
-    made: Made,
-    outage_timeout: float | None,
-    *,
-    copy: bool,
-) -> Steps[list[ReadResult | Unanswered | None]]:
-    """Do `read_remote` for the keys of the attempts that a compiled call has *made*."""
-    call = _Read(runtime, keys, copy=copy)
-    return call.read(call.resume(made), None, outage_timeout, waits=True)
+    indexes = call.resume_compiled(first, replies) if first else call.read_copies()
+    return (yield from call.read(indexes, outage_timeout, waits=waits))
 
 
 def decode_hit(item: Item) -> ReadResult | None:
@@ -156,6 +123,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
     """
 
     newer_than: Sequence[int] = ()
+    _kept: Sequence[ReadResult | None] = ()
 
     def __init__(
         self, runtime: Runtime, kind: int, keys: Keys, default: Other, *, copy: bool
@@ -165,11 +133,18 @@ class Lookup(RemoteCall[ReadResult | Other]):
         self._copies = copy
         self._is_impatient = bool(runtime.config.replicas)
 
-    def look_up(
-        self, indexes: list[int], first: Attempt | None = None
-    ) -> Steps[list[ReadResult | Other]]:
+    def resume_compiled(self, first: Call, replies: Replies) -> list[int]:
+        """Go on from an attempt that its *replies* leave open; return its keys."""
+        runtime = self.runtime
+        deadline = first.started + runtime.config.request_timeout
+        turns_at = find_turn(runtime, first.parts, first.started)
+        indexes = self.resume(list_attempts(first, replies, deadline, turns_at))
+        self._kept = first.results
+        return indexes
+
+    def look_up(self, indexes: list[int]) -> Steps[list[ReadResult | Other]]:
         """Run the call, fall back on the backups, and return the results."""
-        unanswered = yield from self.try_once(self.run(indexes, first))
+        unanswered = yield from self.try_once(self.run(indexes))
         self.runtime.upstreams.count_unserved(len(unanswered))
         return self.results
 
@@ -306,7 +281,9 @@ class Lookup(RemoteCall[ReadResult | Other]):
 
 
 @final
-class _Read(Lookup[Unanswered | None]):
+class Read(Lookup[Unanswered | None]):
+    """The retry loop of a read."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -320,16 +297,11 @@ class _Read(Lookup[Unanswered | None]):
         self.count_bytes: Callable[[int], None] | None = None
 
     def read(
-        self,
-        indexes: list[int],
-        first: Attempt | None,
-        outage_timeout: float | None,
-        *,
-        waits: bool,
+        self, indexes: list[int], outage_timeout: float | None, *, waits: bool = True
     ) -> Steps[list[ReadResult | Unanswered | None]]:
         """Run the call until each key has an answer, or the outage has lasted."""
-        wait, keys = self.begin_wait(first, outage_timeout), self.keys
-        missing = yield from self.try_once(self.run(indexes, first))
+        wait, keys = self.begin_wait(outage_timeout), self.keys
+        missing = yield from self.try_once(self.run(indexes))
         while (
             missing and waits and (yield from wait.pause(keys[i][1] for i in missing))
         ):
@@ -343,9 +315,12 @@ class _Read(Lookup[Unanswered | None]):
         self.runtime.upstreams.count_unserved(len(missing))
         if missing and waits:
             report_unanswered(self.runtime, self.cause)
+        if self._kept:
+            return [a or b for a, b in zip(self._kept, self.results, strict=True)]
         return self.results
 
     def on_not_fetched(self, index: int) -> Steps[None]:
+        """Give a key up: it may exist."""
         self.cause = "the host that is handing it over does not answer"
         self.abandoned.append(index)
         yield from ()
@@ -353,6 +328,7 @@ class _Read(Lookup[Unanswered | None]):
     def accept(
         self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
+        """Record the hits and the misses."""
         pairs: Iterable[IndexedItem] = zip(indexes, items, strict=False)
         if self._consume is not None and part.kind == READ:
             pairs = self._consume(indexes, items)
@@ -365,6 +341,7 @@ class _Read(Lookup[Unanswered | None]):
                 yield index, item
 
     def serve_locally(self, index: int) -> Steps[None]:
+        """Read a key whose partition has moved to this host."""
         store, (key, hashed) = self.runtime.store, self.keys[index]
         stamp, now = store.stamp(hashed), monotonic()
         if now >= stamp.until:

@@ -147,16 +147,6 @@ def list_attempts(
     return [*zip(attempts, call.list_positions(), strict=True)]
 
 
-def find_upstream(runtime: Runtime, hashed: int) -> Upstream | None:
-    """Return the node that serves a remote key, if one is selected and is not slow."""
-    host_id = runtime.router.routes.host_ids[hashed >> PARTITION_SHIFT]
-    upstream = runtime.upstreams.by_host.get(host_id)
-    if upstream is None or upstream.gone or runtime.is_slow(upstream.peer.member.store):
-        return None
-    upstream.used = True
-    return upstream
-
-
 class RemoteCall(ABC, Generic[Result]):
     """One operation on a batch of keys. Subclasses encode requests and use replies.
 
@@ -291,9 +281,9 @@ class RemoteCall(ABC, Generic[Result]):
         self._made, self.deadline = made, made[0][0].deadline
         return [index for _, indexes in made for index in indexes]
 
-    def run(self, indexes: list[int], first: Attempt | None = None) -> Steps[None]:
-        """Serve or abandon each key. The caller may have made the *first* attempt."""
-        made, self._made = [(first, indexes)] if first else self._made, ()
+    def run(self, indexes: list[int]) -> Steps[None]:
+        """Serve or abandon each key."""
+        made, self._made = self._made, ()
         for attempt in made:
             self.handle_reply(*attempt)
         if not made:
@@ -329,15 +319,12 @@ class RemoteCall(ABC, Generic[Result]):
         self.deadline = monotonic() + self.runtime.config.request_timeout
         return self.run(indexes)
 
-    def begin_wait(
-        self, first: Attempt | None, timeout: float | None, since: float = NEVER
-    ) -> OutageWait:
+    def begin_wait(self, timeout: float | None, since: float = NEVER) -> OutageWait:
         """Return the wait for this call. Call this before `run`.
 
-        It counts from *since*, if that is before the *first* attempt.
+        It counts from *since*, if that is before the first attempt.
         """
-        deadline = self.deadline if first is None else first.deadline
-        started = min(since, deadline - self.runtime.config.request_timeout)
+        started = min(since, self.deadline - self.runtime.config.request_timeout)
         return OutageWait(self.runtime, started, timeout)
 
     def send(self, indexes: list[int]) -> Steps[None]:

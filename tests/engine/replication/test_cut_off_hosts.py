@@ -339,7 +339,7 @@ def test_a_command_follows_a_key_that_moves_while_it_awaits_a_witness(
             yield 0.001
         return True
 
-    monkeypatch.setattr(writes, "find_witness", hand_over)
+    monkeypatch.setattr("meshcache.operations.remote.writes.find_witness", hand_over)
     monkeypatch.setattr(mesh.simulator, "leave", lambda _index: None)
 
     result = mesh.do(2, mesh.write, full, program.encode(), Verb.SET, When.PROGRAM)

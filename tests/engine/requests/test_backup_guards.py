@@ -25,8 +25,9 @@ def ask_backups(mesh, keys):
 
 
 @pytest.mark.parametrize("host", ["host-0", "host-1"])
+@pytest.mark.parametrize("is_batch", [False, True])
 def test_a_refreshed_value_is_in_the_backup_when_its_call_returns(
-    world, monkeypatch, host
+    world, monkeypatch, host, is_batch
 ):
     mesh = start(world, replicas=1)
     key, *_ = find_keys(mesh, "host-1", "host-2")
@@ -34,6 +35,9 @@ def test_a_refreshed_value_is_in_the_backup_when_its_call_returns(
     cache = mesh.cache(mesh.simulator.seats[node], "c", ttl=1, stale_if_error=60)
 
     def load(value):
+        if is_batch:
+            loading = cache.aget_or_load_many([key], lambda _keys: {key: value})
+            return mesh.do(node, lambda _seat: loading)[key]
         return mesh.do(node, lambda _seat: cache.aget_or_load(key, lambda: value))
 
     call(mesh, host, "adelete", key)

@@ -7,9 +7,10 @@ import pytest
 from meshcache.engine.ops import SelectUpstreams
 from meshcache.engine.replication.follower import Follower
 from meshcache.engine.replication.promotion import Promotions
+from meshcache.hashing import partition_of
 from meshcache.operations.remote import writes
 from meshcache.operations.remote.reads import read_remote
-from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND, find_upstream
+from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND
 from meshcache.store.changes import NOT_OURS
 from meshcache.store.partitions import State
 from meshcache.store.store import LockUnavailable, Store
@@ -55,7 +56,7 @@ def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
     key = mesh.key_on("host-1")
     mesh.do(0, mesh.write, key, b"old")
     runtime = mesh.runtime(mesh.simulator.seats[0])
-    upstream = find_upstream(runtime, mesh.hash(key))
+    upstream = runtime.upstreams.by_host[runtime.routes[partition_of(mesh.hash(key))]]
     size = int(MIN_BYTES_PER_SECOND)
 
     part = writes._build_request(upstream, WRITE, Verb.SET, [bytes(size)], 0.5)

@@ -68,9 +68,7 @@ def loading(region, *, timeout=TIMEOUT, chain=(), node=True):
     """The steps of a load of one key, of which nothing is here."""
     full, hashed = region.locate_key(None, "k")
     runtime = away(region) if node else None
-    op = LoadKey(
-        full, hashed, "", 0, b"", chain, resolve_load_timeout(runtime, timeout)
-    )
+    op = LoadKey(full, hashed, resolve_load_timeout(runtime, timeout), chain)
     return load(region, runtime, LoadRequest("k", op, lambda: "new", StorePolicy(), {}))
 
 
@@ -219,7 +217,7 @@ def test_load_on_a_stopped_node_does_not_wait_for_the_store():
         region = meshcache.Cache("c").region
         runtime, (full, hashed) = region.bind(), region.locate_key(None, "k")
         node.stop()
-        op = LoadKey(full, hashed, "", 0, b"", (), TIMEOUT)
+        op = LoadKey(full, hashed, TIMEOUT)
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
 
@@ -231,7 +229,7 @@ def test_caller_loads_after_one_timeout_on_a_silent_owner():
     with time_travel() as time, isolated():
         region = meshcache.Cache("c").region
         runtime, (full, hashed) = away(region), region.locate_key(None, "k")
-        op = LoadKey(full, hashed, "a loader that may run there", 1, b"", (), TIMEOUT)
+        op = LoadKey(full, hashed, TIMEOUT, (), "a loader that may run there", 1)
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
         assert isinstance(advance(steps), SendRequests)

@@ -110,7 +110,7 @@ def test_redirects_are_retried_with_a_growing_delay_for_one_timeout(runtime):
 
 
 def acquire(runtime, key, hashed):
-    op = LoadKey(key, hashed, "", 0, b"", (), 60.0)
+    op = LoadKey(key, hashed, 60.0)
     return acquire_remote(runtime, op, NEVER)
 
 
