@@ -78,6 +78,19 @@ def announces_serving(node_id: NodeId) -> bool:
     return not node_id[_UUID_VARIANT_BYTE] & _SCRIPT_BIT
 
 
+class ProcessKind(Enum):
+    """Whether a process serves, and so whether its node should hold keys.
+
+    A process becomes `SERVING` by a call of `start`, by opening a gateway, or by taking
+    requests. It stays so until it forks. The id of a node says whether the process
+    was a `SCRIPT` when the node started.
+    """
+
+    SCRIPT = "it has only used a cache, and may be a shell or a job"
+    LOADING = "a server is loading the application in it, to serve it later"
+    SERVING = "it takes requests or tasks, or has asked for a node"
+
+
 class PortState(Enum):
     """The result of asking a node's data port for a reply."""
 

@@ -33,7 +33,7 @@ from meshcache.host.memory import GrowthAllowance
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.logs import Logger, defer_logs
-from meshcache.model import Member, PortState, State
+from meshcache.model import Member, PortState, ProcessKind, State
 from meshcache.placement.forecast import have_room
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
@@ -47,7 +47,7 @@ from meshcache.runtime.runtime import (
     StoreChanged,
     member_of,
 )
-from meshcache.runtime.servers import is_loading_worker
+from meshcache.runtime.servers import watcher
 from meshcache.runtime.sockets import close_inherited
 from meshcache.runtime.stores import open_host_store, remove_stores_of_other_secrets
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
@@ -80,13 +80,11 @@ class ClusterRunner(Runner):
         self,
         config: Config,
         on_event: Callable[[EventCallback | StoreChanged], None],
-        *,
-        lazy: bool = False,
+        kind: ProcessKind = ProcessKind.SERVING,
     ) -> None:
         self.on_housekeeping: Callable[[], None] = lambda: None
         self._config = config
-        self._lazy = lazy
-        self._serves = not lazy or is_loading_worker()
+        self._kind = kind
         self._on_event = on_event
         self._starting = ChangeNotifier()
         self._startup: BaseException | None = None
@@ -183,9 +181,9 @@ class ClusterRunner(Runner):
         self._transport = ZmqTransport(config)
         use_cluster_key(self._transport.key.redaction_key)
         address, data_address = self._transport.open()
-        now = monotonic()
+        now, serves = monotonic(), self._kind is not ProcessKind.SCRIPT
         self._engine = Engine(
-            member_of(config, handle, address, data_address, serves=self._serves),
+            member_of(config, handle, address, data_address, serves=serves),
             config,
             random.Random(),
             now,
@@ -193,7 +191,7 @@ class ClusterRunner(Runner):
             store=handle.store,
             recovery=map_recovery(handle.store, handle.path),
             founder=handle.founder,
-            probation=self._lazy and bool(config.seeds),
+            kind=self._kind if config.seeds else ProcessKind.SERVING,
             expecting=config.directory or bool(config.seeds),
             is_real_time=True,
         )
@@ -214,6 +212,11 @@ class ClusterRunner(Runner):
             lambda by, frame: answers.answer(by, frame, monotonic()), answers
         )
         self._driver.post(lambda engine, at: engine.join((), at))
+
+    def begin_serving(self) -> None:
+        """Take keys, now that the process is known to serve."""
+        self._kind = ProcessKind.SERVING
+        self.runtime.end_probation()
 
     def _make_driver(self, runtime: Runtime) -> Driver:
         self._driver = Driver(
@@ -293,7 +296,8 @@ class ClusterRunner(Runner):
 
     def _supersede_stores(self) -> None:
         """Remove the stores of other secrets, unless this script has only read."""
-        if self._handle.path and (self._serves or self._has_written()):
+        serves = self._kind is not ProcessKind.SCRIPT
+        if self._handle.path and (serves or self._has_written()):
             remove_stores_of_other_secrets(self._config.cluster, self._handle.path)
 
     def _check_store(self, *, is_thorough: bool) -> None:
@@ -552,7 +556,7 @@ class ClusterRunner(Runner):
     def _warn_of_unreached_seeds(self) -> None:
         if (
             not self._config.seeds
-            or self.is_worker  # Nobody could repeat the invalidations of a site.
+            or watcher.is_worker(self._kind)  # Nobody could repeat a site's writes.
             or self._has_met_member
             or self._discovery.lists_only_me
             or len(self._handle.processes()) > 1  # These speak for the host.

@@ -27,6 +27,7 @@ from meshcache.config.timers import (
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.logs import Logger
+from meshcache.model import ProcessKind
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import Lifecycle as Node
@@ -36,6 +37,7 @@ from meshcache.runtime.servers import (
     has_network_settings,
     warn_of_abrupt_stop,
     watch_server,
+    watcher,
 )
 from meshcache.transport.threads import CooperativeLock, start_greenlet
 from meshcache.wire.messages import LoaderName
@@ -52,7 +54,7 @@ class _Default:
         self.make: type[Node] = Node
         self.node: Node | None = None
         self.provisional: Node | None = None
-        self.was_created = self.has_caches = self.is_watching = False
+        self.was_created = self.has_caches = False
         self.is_overridden = False
         self.overrides: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
@@ -61,7 +63,7 @@ class _Default:
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may hold."""
         self.lock = CooperativeLock()
-        self.is_watching = False
+        watcher.is_running = False
         if self.has_caches:  # A master that has loaded the application may have forked.
             watch_server(_start_when_serving, is_forked=True)
 
@@ -109,14 +111,14 @@ def start(**settings: Unpack[Keywords]) -> Node:
 def start_with_worker() -> None:
     """Have the default node start once this process, or each of its workers, serves."""
     _default.has_caches = True
-    if not _default.is_watching:
+    if not watcher.is_running:
         watch_server(_start_when_serving, is_forked=False)
 
 
 def _start_when_serving(is_serving: IsServing) -> None:
-    if _default.is_watching:
+    if watcher.is_running:
         return
-    Node.starts_with_worker = _default.is_watching = True
+    watcher.is_running = True
     if is_serving is None and has_network_settings():
         # Once this worker answers a health check, the host that it replaces may stop.
         _start_in_worker()
@@ -128,7 +130,7 @@ def _wait_and_start(is_serving: Callable[[], bool]) -> None:
     waited = 0.0
     while not _wait_until_steady(is_serving):
         if waited > WATCH_TIMEOUT:
-            Node.starts_with_worker = False
+            watcher.is_running = False
             return
         interval = max(START_DELAY / 4, waited / 20)
         time.sleep(interval)
@@ -164,7 +166,7 @@ def _start_unasked() -> None:
             for loader in _default.loaders.values():
                 found.register(loader)
     if found is not None:
-        found.start_lazily(serves=True)
+        found.start_lazily(ProcessKind.SERVING)
 
 
 def node() -> Node:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
-from typing import Any, ClassVar, Final, Self, Unpack, final
+from typing import Any, Final, Self, Unpack, final
 from weakref import WeakSet
 
 from meshcache import native
@@ -34,6 +34,7 @@ from meshcache.engine.ops import ReportMade
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
 from meshcache.logs import Logger, defer_logs, finish_logs, flush_logs
+from meshcache.model import ProcessKind
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.events import Events
@@ -60,6 +61,7 @@ from meshcache.runtime.servers import (
     find_time_to_stop,
     follow_server,
     hold_off_sigterm,
+    is_loading_worker,
     is_mod_wsgi,
     is_server_stopping,
     is_told_to_stop,
@@ -67,6 +69,7 @@ from meshcache.runtime.servers import (
     is_worker,
     stop_with_uvicorn,
     warn_of_late_start,
+    watcher,
 )
 from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
@@ -125,9 +128,6 @@ class Lifecycle:
     make_monitor: Callable[[Lifecycle, Runtime], Monitor] | None = None
     """Creates the monitor of memoized functions, which belong to a higher layer."""
 
-    starts_with_worker: ClassVar[bool] = False
-    """Whether this process is a server's worker that starts its node unasked."""
-
     @hide_locals
     def __init__(self, **settings: Unpack[Keywords]) -> None:
         self.config: Final = Config.load(os.environ, **settings)
@@ -136,7 +136,8 @@ class Lifecycle:
         self._runner: Runner | None = None
         self._stopped = False
         self._forked = False
-        self._alone = self._is_leaving = self._serves = False
+        self._alone = self._is_leaving = False
+        self._kind = ProcessKind.SCRIPT
         self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
@@ -181,29 +182,27 @@ class Lifecycle:
             self._running()
         return self
 
-    def start_lazily(self, *, serves: bool = False) -> None:
+    def start_lazily(self, kind: ProcessKind = ProcessKind.SCRIPT) -> None:
         """Start this node unless it was stopped, as a cache or a worker would."""
-        self._running(lazy=not serves)
-        if serves and (runner := self._runner) is not None:
-            runner.is_worker = True
+        self._running(kind)
 
-    def _running(self, *, lazy: bool = False) -> Runtime | None:
+    def _running(self, kind: ProcessKind = ProcessKind.SERVING) -> Runtime | None:
         """Return the runtime, started if need be; None when disabled or stopped.
 
-        A *lazy* caller only wants to use a cache, and may be a shell or a job.
+        *kind* is what the call shows about this process.
         """
-        if not lazy:
-            self._serves = True
-        runtime = self._runtime
-        if runtime is None:
+        if kind is ProcessKind.SERVING:
+            self._kind = kind
+        if self._runner is None:
             with self._lock:
-                if self._runtime is None and not self._disabled and not self._stopped:
-                    self._launch(lazy=lazy)
+                if self._runner is None and not self._disabled and not self._stopped:
+                    self._launch()
                     flush_logs()
-                runtime = self._runtime
-        if runtime is not None and not lazy:
-            runtime.end_probation()
-        return runtime
+        if (runner := self._runner) is None:
+            return None
+        if kind is ProcessKind.SERVING:
+            runner.begin_serving()
+        return runner.runtime
 
     def _check_ready(self, runtime: Runtime) -> bool:
         runner = self._runner
@@ -212,7 +211,7 @@ class Lifecycle:
 
     @defer_logs()
     @delay_forks()  # A child could not close the sockets of a node that is half built.
-    def _launch(self, *, lazy: bool) -> None:
+    def _launch(self) -> None:
         if self._forked:
             self._forked = False
             _log.info("started again in process %d, after a fork", os.getpid())
@@ -222,9 +221,12 @@ class Lifecycle:
         self._incidents, self._early_drain = IncidentLog(), _EarlyDrain()
         self._cpu = CpuMonitor()
         self._is_leaving = False
-        if not self._serves and (config.redis or config.memcached or is_worker()):
-            self._serves = True
-        runner = self.make_runtime(config, self._handle_event, lazy=not self._serves)
+        is_asked = self._kind is ProcessKind.SERVING
+        if is_asked or config.redis or config.memcached or is_worker():
+            self._kind = ProcessKind.SERVING
+        elif is_loading_worker():
+            self._kind = ProcessKind.LOADING
+        runner = self.make_runtime(config, self._handle_event, self._kind)
         runtime = runner.runtime
         try:
             self._adopt_runner(runner)
@@ -235,7 +237,7 @@ class Lifecycle:
             self._rebind()
             runner.stop(LEAVE_TIMEOUT)
             raise
-        is_late = lazy and not self.starts_with_worker and runtime.handle.founder
+        is_late = not (is_asked or watcher.is_running) and runtime.handle.founder
         if is_late and config.seeds:
             warn_of_late_start()
 
@@ -258,7 +260,7 @@ class Lifecycle:
             _stop_before_sigterm
         )  # The server may have started after this node.
         if (runtime := self._runtime) is not None:
-            self._notice_serving(runtime)
+            self._notice_serving()
             upstreams = runtime.upstreams
             self._incidents.check_links(upstreams.reachability.broken, runtime.members)
             self._incidents.check_withdrawn(runtime.withdrawn)
@@ -279,20 +281,20 @@ class Lifecycle:
             with suppress(RuntimeError):  # A cache was attached just now.
                 monitor.poll(list(self._attached))
 
-    def _notice_serving(self, runtime: Runtime) -> None:
+    def _notice_serving(self) -> None:
         """Take keys if this process has begun to serve since its node started."""
-        now = monotonic()
-        if not self._serves and self.config.seeds and now >= self._worker_check_at:
-            self._worker_check_at = now + WORKER_CHECK_SHARE * (
-                now - runtime.started_at
-            )
+        runner, now = self._runner, monotonic()
+        is_unknown = self._kind is not ProcessKind.SERVING and self.config.seeds
+        if runner is not None and is_unknown and now >= self._worker_check_at:
+            age = now - runner.runtime.started_at
+            self._worker_check_at = now + WORKER_CHECK_SHARE * age
             if is_worker():
-                self._serves = True
-                runtime.end_probation()
+                self._kind = ProcessKind.SERVING
+                runner.begin_serving()
 
     def find_store_folder(self) -> Path | None:
         """Start this node as a cache would; return the folder of its shared store."""
-        runtime = self._running(lazy=True)
+        runtime = self._running(ProcessKind.SCRIPT)
         return None if runtime is None else runtime.handle.path
 
     def _handle_event(self, event: EventCallback | StoreChanged) -> None:
@@ -318,7 +320,7 @@ class Lifecycle:
             self._rebind()
         if runner is not None:
             runner.stop(CLOSE_TIMEOUT)
-            self._running(lazy=True)
+            self._running(ProcessKind.SCRIPT)
 
     def _detach_runner(self) -> Runner | None:
         """Publish the last counts, and return the runner for the caller to stop."""
@@ -483,8 +485,7 @@ class Lifecycle:
         if runner is not None and not has_waited and not is_server_stopping():
             is_told = is_told or is_told_to_stop()
             runner.await_successor(0.0 if is_told else SUCCESSOR_TIMEOUT)
-        is_server = self._serves and self.starts_with_worker
-        if is_server and runner is not None:
+        if runner is not None and watcher.is_worker(self._kind):
             patience = max(0.0, end - STOP_TIMEOUT - monotonic())
             runner.await_new_host(patience, JOIN_TIMEOUT)
         return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
@@ -510,7 +511,8 @@ class Lifecycle:
         runner, self._runner = self._runner, None
         self._lock = CooperativeLock()
         self._readiness, self._early_drain = Readiness(), _EarlyDrain()
-        self._publisher, self._serves, self._worker_check_at = None, False, 0.0
+        self._publisher, self._worker_check_at = None, 0.0
+        self._kind = ProcessKind.SCRIPT
         self._totals.after_fork_in_child()
         self._events.after_fork_in_child()
         self._gateways.abandon_after_fork()
@@ -536,7 +538,7 @@ class Lifecycle:
         with self._lock:
             self._attached.add(region)
             self._totals.track(region.name, region.counters)
-            runtime = self._running(lazy=True)
+            runtime = self._running(ProcessKind.SCRIPT)
             # Under the lock, or a stop at this moment would be overwritten.
             region.rebind(runtime)
             return runtime

@@ -28,6 +28,7 @@ from meshcache.engine.ops import Operation
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.logs import Logger
+from meshcache.model import ProcessKind
 from meshcache.runtime.loading.loops import CHECK_INTERVAL, Loops
 from meshcache.runtime.runtime import EventCallback, Post, Runner, Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
@@ -49,7 +50,7 @@ class LocalRunner(Runner):
     Args:
         config: the node's settings.
         on_event: receives membership and table changes.
-        lazy: has no effect, as there is no other host to leave partitions to.
+        kind: has no effect, as there is no other host to leave partitions to.
         timers: whether a thread runs the engine's timers. Without it, they run only
             when a test advances time.
     """
@@ -60,8 +61,8 @@ class LocalRunner(Runner):
         self,
         config: Config,
         on_event: Callable[[EventCallback], None],
+        kind: ProcessKind = ProcessKind.SERVING,
         *,
-        lazy: bool = False,
         timers: bool = True,
     ) -> None:
         self.on_housekeeping: Callable[[], None] = lambda: None

@@ -11,6 +11,7 @@ from meshcache import native
 from meshcache.config import Config
 from meshcache.host.locks import SUPPORTED
 from meshcache.logs import Logger
+from meshcache.model import ProcessKind
 from meshcache.runtime.cluster import ClusterRunner
 from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.runtime import EventCallback, Runner, StoreChanged
@@ -32,8 +33,8 @@ _log = Logger("meshcache.node")
 def create_runner(
     config: Config,
     on_event: Callable[[EventCallback | StoreChanged], None],
+    kind: ProcessKind = ProcessKind.SERVING,
     *,
-    lazy: bool = False,
     is_passive: bool = False,
 ) -> Runner:
     """Start a cluster member, or a process-local node where there can be none."""
@@ -43,7 +44,7 @@ def create_runner(
     if describe_extension() == _EXTENSION_MISSING:
         _warn_once(_EXTENSION_MISSING)
     native.adopt_forks()
-    return ClusterRunner(config, on_event, lazy=lazy).start(is_passive=is_passive)
+    return ClusterRunner(config, on_event, kind).start(is_passive=is_passive)
 
 
 def describe_extension() -> str | None:

@@ -38,7 +38,14 @@ from meshcache.engine.ops import (
     ProbeHost,
 )
 from meshcache.host.memory import identify_kernel
-from meshcache.model import Member, State, host_id_of, make_location, make_node_id
+from meshcache.model import (
+    Member,
+    ProcessKind,
+    State,
+    host_id_of,
+    make_location,
+    make_node_id,
+)
 from meshcache.placement.table import Table
 from meshcache.runtime.batches import TagBatches
 from meshcache.runtime.client import Client, create_client
@@ -102,7 +109,10 @@ class Runner(Protocol):
     is_closing: bool = False
     """Whether `stop` follows the next `drain` at once."""
     leave_timeout: float = NEVER
-    is_worker: bool = False
+
+    def begin_serving(self) -> None:
+        """Take keys, now that the process is known to serve."""
+        return
 
     @property
     def may_be_apart(self) -> bool:
@@ -537,8 +547,9 @@ class Runtime:
         self._query_engine(lambda _engine: 0)
 
     def end_probation(self) -> None:
-        """Make a lazily started node take partitions; see `Probation`."""
-        if self._engine.probation.weight or self._engine.probation.is_script:
+        """Make the node take partitions, and wait until it has; see `Probation`."""
+        probation = self._engine.probation
+        if probation.weight or probation.kind is not ProcessKind.SERVING:
             self._driver.post(lambda engine, now: engine.end_probation(now))
             self._query_engine(lambda _engine: 0)
 

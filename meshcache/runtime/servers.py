@@ -39,6 +39,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
 from meshcache.config.timers import KILL_MARGIN
 from meshcache.forks import notice_fork
 from meshcache.logs import Logger
+from meshcache.model import ProcessKind
 from meshcache.runtime.sockets import is_listening
 
 
@@ -219,6 +220,20 @@ def is_loading_worker() -> bool:
 def _is_work_horse(calls: _Stack) -> bool:
     """Return whether RQ has forked this process for one job."""
     return any(n.startswith("rq.") and n.endswith("main_work_horse") for n, _ in calls)
+
+
+@final
+class _Watcher:
+    """Says whether this process starts its node unasked, as soon as it serves."""
+
+    is_running = False
+
+    def is_worker(self, kind: ProcessKind) -> bool:
+        """Return whether this process, which is of *kind*, is a server's worker."""
+        return self.is_running and kind is ProcessKind.SERVING
+
+
+watcher: Final = _Watcher()
 
 
 def watch_server(on_worker: Callable[[IsServing], None], *, is_forked: bool) -> None:

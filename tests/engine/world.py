@@ -38,7 +38,7 @@ from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.membership.settings import Settings
-from meshcache.model import Member, PortState, make_location, make_node_id
+from meshcache.model import Member, PortState, ProcessKind, make_location, make_node_id
 from meshcache.operations import invalidations, shielding, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
@@ -273,7 +273,11 @@ class World:
             recovery=self._recovery[me.host],
             founder=founder,
             expecting=True,
-            probation=me.host in self.lazy_hosts,
+            kind=(
+                ProcessKind.SCRIPT
+                if me.host in self.lazy_hosts
+                else ProcessKind.SERVING
+            ),
         )
         engine.liveness.ask_port = partial(self._ask_port, engine)
         return engine

@@ -31,7 +31,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.machine import Swim
-from meshcache.model import Member, announces_serving
+from meshcache.model import Member, ProcessKind, announces_serving
 from meshcache.placement.forecast import have_room
 from meshcache.store.headroom import estimate_max_share
 from meshcache.store.store import Store
@@ -177,7 +177,7 @@ class Probation:
     """The `weight` that a node has yet to announce. Confined to the I/O thread.
 
     Attributes:
-        is_script: whether the process is not known to serve.
+        kind: whether the process serves.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class Probation:
         self._announce = announce
         self._was_needed, self._since = True, context.started_at
         self.weight = weight
-        self.is_script = False
+        self.kind = ProcessKind.SERVING
 
     def begin(self) -> None:
         """Withhold this node's weight, because its host has withdrawn."""
@@ -213,7 +213,7 @@ class Probation:
 
     def update(self) -> bool:
         """Announce or withhold the weight if that is due; return whether it was."""
-        if not (self.weight or self.is_script):
+        if not self.weight and self.kind is ProcessKind.SERVING:
             return False
         context, before = self._context, self.weight
         if (is_needed := self._is_needed()) != self._was_needed:
@@ -233,7 +233,8 @@ class Probation:
         """Return whether this host serves, or too few others do."""
         serving = {member.host_id for member in self._list_serving()}
         is_short = len(serving) <= self._context.config.replicas
-        return not self.is_script or is_short or self._context.me.host_id in serving
+        serves = self.kind is ProcessKind.SERVING or self._context.me.host_id in serving
+        return serves or is_short
 
     def _list_serving(self) -> list[Member]:
         return [m for m in self._router.table.members if announces_serving(m.node_id)]
