@@ -89,12 +89,12 @@ from meshcache.operations.writes import (
 )
 from meshcache.redaction import redact_key
 from meshcache.results import LoadKey, Unreached
-from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.reserves import declare_reservation
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 __all__ = ["Cache", "Options"]
 
@@ -251,7 +251,7 @@ class Cache:
 
     def __reduce__(self) -> tuple[Callable[[], Cache], tuple[()]]:
         """Pickle the name and the options. The entries stay in the cluster."""
-        if isinstance(self._made_by.keywords["node"], Node):
+        if isinstance(self._made_by.keywords["node"], Lifecycle):
             raise TypeError(
                 f"{self!r} is bound to a node of this process and cannot be "
                 "pickled; pass as node= a function that returns the node"
@@ -267,7 +267,7 @@ class Cache:
         return self.region.name
 
     @property
-    def node(self) -> Node:
+    def node(self) -> Lifecycle:
         """The node that this cache uses."""
         return self.region.node
 
@@ -444,7 +444,7 @@ class Cache:
                 if done is True:
                     return True
                 return drop_own_copies(region, runtime, hashed, done, True)
-        item = Item(full, join_parts(parts), ttl_ms, 0, when)
+        item = Change(full, join_parts(parts), ttl_ms, 0, when)
         if may_block and runtime is not None and not runtime.store.holds(hashed):
             is_stored = set_remote(region, runtime, item)
             if is_stored is not None:
@@ -452,7 +452,7 @@ class Cache:
         region.checked_key(runtime, full)
         return self._write(runtime, Verb.SET, item)
 
-    def _write(self, runtime: Runtime | None, verb: Verb, item: Item) -> Steps[bool]:
+    def _write(self, runtime: Runtime | None, verb: Verb, item: Change) -> Steps[bool]:
         result = yield from write_one(self.region, runtime, verb, item)
         return result.status is Status.HIT
 
@@ -592,7 +592,7 @@ class Cache:
         first = encode_counter(region.codec, number)
         item = region.make_item(runtime, key, first, region.ttl_ms(ttl))
         when = When.SOMETHING if initial is None else When.ANYTHING
-        item = Item(item.key, first, item.ttl_ms, delta, when)
+        item = Change(item.key, first, item.ttl_ms, delta, when)
         result = yield from write_one(region, runtime, Verb.INCR, item)
         if result.status is Status.MISS:
             raise KeyMissing(

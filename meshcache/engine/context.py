@@ -19,7 +19,7 @@ from meshcache.store.access import LockUnavailable, StoreSteps
 from meshcache.store.changes import Clock
 from meshcache.wire.messages import Data
 from meshcache.wire.outgoing import Reply, Route, Send
-from meshcache.wire.requests import Item, encode_reply
+from meshcache.wire.requests import ReplyItem, encode_reply
 
 # --- The counters and gauges of the engine ------------------------------------------
 
@@ -219,7 +219,7 @@ class Context:
         """Send *message* back along *route*."""
         self.out.append(Reply(route, message))
 
-    def respond(self, route: Route, number: int, items: Sequence[Item]) -> None:
+    def respond(self, route: Route, number: int, items: Sequence[ReplyItem]) -> None:
         """Send the reply to the waiting request *number* on its TCP connection."""
         frame = encode_reply(number, self.me.epoch, items)
         self.out.append(Respond(route, number, frame))

@@ -47,7 +47,7 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import NOT_OURS, WriteResult
 from meshcache.store.programs import run_program
 from meshcache.store.store import Store, StoreSteps
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 NEEDS_READ: Final[Any] = object()
 """Returned by `Keyspace.peek` when only `Keyspace.read` can give the answer."""
@@ -219,13 +219,13 @@ class Keyspace:
         body = self._encode(full_key, value, flags)
         done = self.runtime.set_now(full_key, hashed, body, ttl_ms, True)
         if done is False:
-            return self._set_at_owner(Item(full_key, body, ttl_ms), reply)
+            return self._set_at_owner(Change(full_key, body, ttl_ms), reply)
         self._region.counters.writes()
         if done is True:
             return reply
         return writes.drop_own_copies(self._region, self.runtime, hashed, done, reply)
 
-    def _set_at_owner(self, item: Item, reply: bytes) -> Steps[bytes]:
+    def _set_at_owner(self, item: Change, reply: bytes) -> Steps[bytes]:
         yield from writes.write_one(self._region, self.runtime, Verb.SET, item)
         return reply
 
@@ -292,7 +292,7 @@ class Keyspace:
         pending = runtime.recovery.pending
         if pending and [*pending.find_key(full_key)]:
             # Deliver a queued delete first, or the commands would see the stale value.
-            item = Item(full_key, b"", 0)
+            item = Change(full_key, b"", 0)
             yield from writes.write_one(self._region, runtime, Verb.DELETE, item)
         if store.coherence.is_active:
             subject = Subject("write", self._region.name, (hashed,))
@@ -314,7 +314,7 @@ class Keyspace:
         self, runtime: Runtime, key: bytes, hashed: int, program: Program
     ) -> Steps[Result | None]:
         """Run a program without encoding it; None leaves it to the retry loop."""
-        region, item = self._region, Item(key, b"", 0, when=When.PROGRAM)
+        region, item = self._region, Change(key, b"", 0, when=When.PROGRAM)
         found: Result | None = None
 
         def apply(store: Store, *rest: Any) -> StoreSteps[WriteResult]:
@@ -343,7 +343,7 @@ class Keyspace:
         return found
 
     def _send_program(self, key: bytes, program: Program) -> Steps[Result]:
-        item = Item(key, program.encode(), 0, when=When.PROGRAM)
+        item = Change(key, program.encode(), 0, when=When.PROGRAM)
         if len(item.value) > self._max_value_bytes:
             raise self._size_error(key)
         try:

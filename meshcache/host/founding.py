@@ -31,8 +31,8 @@ from meshcache.host.files import create, map_existing
 from meshcache.host.lingering import find_expiry
 from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import make_reserver, read_boot_id
-from meshcache.host.migration import DAMAGED
 from meshcache.host.seals import Seal, break_seal, is_unchanged, list_segment_files
+from meshcache.host.upgrade import DAMAGED
 from meshcache.store.blocks import Selection
 from meshcache.store.changes import Clock
 from meshcache.store.counters import Counted

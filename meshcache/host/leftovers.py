@@ -17,7 +17,8 @@ from meshcache.clock import monotonic, time_ns, version_at
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.host.discards import count_entries, warn_of_discard
 from meshcache.host.files import remove_store
-from meshcache.host.migration import (
+from meshcache.host.recovery import map_recovery
+from meshcache.host.upgrade import (
     DAMAGED,
     OpenStore,
     convert,
@@ -25,7 +26,6 @@ from meshcache.host.migration import (
     lock_if_unused,
     supersede,
 )
-from meshcache.host.recovery import map_recovery
 from meshcache.logs import Logger
 from meshcache.store.changes import Clock
 from meshcache.store.layout import INCOMPLETE, LEAVING_BIT

@@ -66,9 +66,9 @@ from meshcache.host.locks import (
     Locks,
 )
 from meshcache.host.memory import allocate_private, make_reserver, read_boot_id
-from meshcache.host.migration import list_earlier_stores, migrate
 from meshcache.host.recovery import map_recovery
 from meshcache.host.seals import write_seal
+from meshcache.host.upgrade import list_earlier_stores, migrate
 from meshcache.host.wakeups import Sleepers, Waker
 from meshcache.logs import Logger
 from meshcache.store.changes import Clock

@@ -17,7 +17,7 @@ from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Item, Verb
+from meshcache.wire.messages import Change, Verb
 
 __all__: list[str] = []
 
@@ -36,7 +36,7 @@ def write_mark(region: Region, runtime: Runtime, kind: str, text: str = "") -> N
     """Set a mark of a cache, or remove it if *text* is empty."""
     marks = open_internal_region(region.node)
     key, _ = marks.locate_key(runtime, f"{kind}:{region.name}")
-    item = Item(key, text.encode(), 1000 * MARK_SECONDS if kind == STAGE else NO_EXPIRY)
+    item = Change(key, text.encode(), 1000 * MARK_SECONDS if kind == STAGE else NO_EXPIRY)
     run(runtime, write_one(marks, runtime, Verb.SET if text else Verb.DELETE, item))
 
 

@@ -43,7 +43,7 @@ from meshcache.results import UNANSWERED, Unreached
 from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 Result = TypeVar("Result")
 
@@ -214,7 +214,7 @@ class Aliases:
         except TooManyKeys:
             memory.guesses.add(Usage())
         else:
-            if items := [Item(key, b"", 0) for key in aliases]:
+            if items := [Change(key, b"", 0) for key in aliases]:
                 abandon_writes(runtime, Verb.DELETE, items)
 
     def _list_aliases(
@@ -308,7 +308,7 @@ class Aliases:
         data = usage.encode()
         if len(data) > min(MAX_RECORD_BYTES, runtime.config.max_value_bytes):
             data = usage.merge(Usage(is_full=True)).encode()
-        item = Item(self._location[0], data, NO_EXPIRY, when=version)
+        item = Change(self._location[0], data, NO_EXPIRY, when=version)
         (result,) = yield from write(self._registry, runtime, Verb.SET, [item])
         return None if isinstance(result, Unreached) else result.status
 

@@ -43,7 +43,7 @@ from meshcache.runtime.loading.failures import failure_of, index_by_name
 from meshcache.runtime.loading.loaders import CannotRun, Loaded
 from meshcache.runtime.metrics.tracing import continued, unpack
 from meshcache.runtime.runtime import Runtime
-from meshcache.wire.messages import Item, LoaderName, Verb
+from meshcache.wire.messages import Change, LoaderName, Verb
 
 if TYPE_CHECKING:
     import asyncio
@@ -334,7 +334,7 @@ class Memo:
         full, _ = self.locate(runtime, call)
         stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
         region.check_size(runtime, full, stored)
-        item = Item(full, stored, ttl_ms)
+        item = Change(full, stored, ttl_ms)
         write = partial(write_one, region, runtime, Verb.SET, item)
         steps = self._register_before(runtime, call, write())
         yield from self.aliases.delete_after(runtime, [full], steps, restore=write)

@@ -14,7 +14,7 @@ from meshcache.model import Member
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.threads import start_thread
 
@@ -30,7 +30,7 @@ _log: Final = Logger("meshcache.values")
 class FunctionMonitor:
     """Compares fingerprints with other workers, and restores lost records."""
 
-    def __init__(self, node: Node, runtime: Runtime) -> None:
+    def __init__(self, node: Lifecycle, runtime: Runtime) -> None:
         self._splits = SplitMonitor(node, runtime)
         self._runtime = runtime
         self._hosts = {runtime.me.host_id}

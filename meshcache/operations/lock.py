@@ -36,7 +36,7 @@ from meshcache.operations.writes import undo_later, write_one
 from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, WriteResult
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 LOCK_CACHE: Final = "meshcache.locks"
 FIRST_RETRY_DELAY: Final = 0.002
@@ -360,7 +360,7 @@ class Lock:
 
     def _make_item(
         self, runtime: Runtime | None, when: int, holder: bytes, ttl: float | None
-    ) -> Item:
+    ) -> Change:
         region = self._region
         value = region.codec.encode(holder)
         item = region.make_item(runtime, self._key, value, region.ttl_ms(ttl))

@@ -21,7 +21,7 @@ from meshcache.store.record import Entry
 from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.tags import Summed
-from meshcache.wire.requests import HIT, Item
+from meshcache.wire.requests import HIT, ReplyItem
 
 Keys: TypeAlias = Sequence[tuple[bytes, int]]
 """Full keys with their hashes."""
@@ -168,7 +168,7 @@ def find_many(  # noqa: PLR0913, PLR0917 - as the compiled one
     return names, remote, rest, count
 
 
-@native.share
+@native.group_keys
 def group_keys(keys: Keys, indexes: list[int], routes: list[bytes]) -> KeysByHost:
     """Group the keys at *indexes* by the host that *routes* has for their partition."""
     by_host: KeysByHost = {}
@@ -180,12 +180,12 @@ def group_keys(keys: Keys, indexes: list[int], routes: list[bytes]) -> KeysByHos
     return by_host
 
 
-@native.take
+@native.decode_plain_items
 def decode_plain_items(
     values: dict[Any, Any],
     names: list[object],
     indexes: list[int],
-    items: Sequence[Item],
+    items: Sequence[ReplyItem],
     decode: Callable[[bytes], object],
 ) -> list[int]:
     """Decode the plain values of a reply into *values*.

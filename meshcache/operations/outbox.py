@@ -19,7 +19,7 @@ from meshcache.store.recovery.log import Progress, record_size
 from meshcache.store.recovery.purge import remove_keys
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Item, Verb, When
+from meshcache.wire.messages import Change, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 
 LARGE_BATCH_PART: Final = 256
@@ -63,25 +63,25 @@ def watch_outbox(
     return find_doubtful
 
 
-def is_dropped(verb: Verb, item: Item) -> bool:
+def is_dropped(verb: Verb, item: Change) -> bool:
     """Return whether an item must be neither sent nor queued; see `shielding`."""
     return is_dropping() and not _removes(verb, item)
 
 
-def _supersedes(verb: Verb, item: Item) -> bool:
+def _supersedes(verb: Verb, item: Change) -> bool:
     """Return whether a write makes the old value stale, whatever that value is."""
     is_set = verb is Verb.SET and not is_dropping()
     return item.when == When.ANYTHING and (is_set or _removes(verb, item))
 
 
-def _removes(verb: Verb, item: Item) -> bool:
+def _removes(verb: Verb, item: Change) -> bool:
     if item.when == When.PROGRAM:
         return False
     return verb is Verb.DELETE or (verb is not Verb.INCR and not item.ttl_ms)
 
 
 def list_failed(
-    verb: Verb, items: Sequence[Item], results: Sequence[WriteResult | Unreached]
+    verb: Verb, items: Sequence[Change], results: Sequence[WriteResult | Unreached]
 ) -> list[bytes]:
     """Return the keys of the unconfirmed writes that make their old values stale."""
     pairs = zip(items, results, strict=True)
@@ -95,7 +95,7 @@ def list_failed(
 def record_failures(
     runtime: Runtime,
     verb: Verb,
-    items: Sequence[Item],
+    items: Sequence[Change],
     results: Sequence[WriteResult | Unreached],
 ) -> Steps[None]:
     """Queue a delete for each unconfirmed set or delete."""
@@ -129,7 +129,7 @@ def _would_crowd_log(runtime: Runtime, records: list[Invalidation]) -> bool:
 
 
 def find_queued(
-    runtime: Runtime, verb: Verb, items: Sequence[Item]
+    runtime: Runtime, verb: Verb, items: Sequence[Change]
 ) -> Steps[list[list[int]]]:
     """Return, for each item, the queued deletes that its success makes unnecessary.
 
@@ -164,7 +164,7 @@ def cancel_queued(
 def abandon_writes(
     runtime: Runtime,
     verb: Verb,
-    items: Sequence[Item],
+    items: Sequence[Change],
     sent: Sequence[PeerRequest] = (),
 ) -> None:
     """Queue deletes for writes that nothing is left to finish; see `shielding`.

@@ -47,7 +47,7 @@ from meshcache.store.changes import filter_fresh
 from meshcache.store.generations import NearStamp
 from meshcache.store.near import should_admit
 from meshcache.store.record import Entry
-from meshcache.wire.requests import Item
+from meshcache.wire.requests import ReplyItem
 
 ABSENT: Final[Any] = object()
 """Returned by `read_local` for a miss on a key that this host owns."""
@@ -533,7 +533,7 @@ def _consume_plain(
     values: dict[Any, Any],
     names: list[object],
     at: list[int],
-    items: Sequence[Item],
+    items: Sequence[ReplyItem],
 ) -> list[IndexedItem]:
     """Decode the plain values of a reply, and return the other items."""
     rest = decode_plain_items(values, names, at, items, region.codec.decode)

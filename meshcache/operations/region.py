@@ -43,7 +43,7 @@ from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy, limit_
 from meshcache.operations.ttl import Ttl, checked_entry_ttl
 from meshcache.redaction import redact_key
 from meshcache.runtime import default
-from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.loading.loaders import Loaded, Loader
 from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.totals import IDENTITY_CACHE
@@ -51,9 +51,9 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.near import NearEntry, NearShelf
 from meshcache.store.reserves import renew_reservations
 from meshcache.wire.fields import MAX_TAGS, NO_EXPIRY, expiry_of
-from meshcache.wire.messages import Item
+from meshcache.wire.messages import Change
 
-NodeSource: TypeAlias = Node | Callable[[], Node] | None
+NodeSource: TypeAlias = Lifecycle | Callable[[], Lifecycle] | None
 """The node of a region: itself, a callable that returns it, or None, the default."""
 
 WARNING_INTERVAL: Final = 60.0
@@ -152,7 +152,7 @@ class Region:
 
     def __reduce__(self) -> tuple[Callable[[], Region], tuple[()]]:
         """Pickle how the region was made. Its entries stay in the cluster."""
-        if isinstance(self._node_source, Node) or self.rebuild is None:
+        if isinstance(self._node_source, Lifecycle) or self.rebuild is None:
             raise TypeError(
                 f"cache {self.name!r} is bound to a node of this process and cannot be "
                 "pickled; pass as node= a function that returns the node"
@@ -208,10 +208,10 @@ class Region:
     # --- the node ----------------------------------------------------------------
 
     @property
-    def node(self) -> Node:
+    def node(self) -> Lifecycle:
         """The node that this region is on."""
         node_source = self._node_source
-        if isinstance(node_source, Node):
+        if isinstance(node_source, Lifecycle):
             return node_source
         return default.node() if node_source is None else node_source()
 
@@ -293,7 +293,7 @@ class Region:
         """
         if self._node_source is None:
             default.register(loader)
-        elif isinstance(self._node_source, Node):
+        elif isinstance(self._node_source, Lifecycle):
             self._node_source.register(loader)
         else:
             self._loader = loader
@@ -336,11 +336,11 @@ class Region:
 
     def make_item(
         self, runtime: Runtime | None, key: object, value: bytes, ttl_ms: int
-    ) -> Item:
+    ) -> Change:
         """Return the write item for *key*, after checking the size limits."""
         full, _ = self.locate_key(runtime, key)
         self.check_size(runtime, full, value)
-        return Item(full, value, ttl_ms, 0)
+        return Change(full, value, ttl_ms, 0)
 
     def check_size(self, runtime: Runtime | None, full: bytes, value: bytes) -> None:
         """Refuse a value that is over `max_value_bytes`."""

@@ -30,7 +30,7 @@ from meshcache.runtime.loading.loops import Overruns
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import LoadLease
-from meshcache.wire.requests import Item
+from meshcache.wire.requests import ReplyItem
 
 if TYPE_CHECKING:
     import asyncio
@@ -113,7 +113,7 @@ class Refresh(NamedTuple):
 PENDING: Final = object()
 """The result of a `Refresh` that has not finished."""
 
-Replies: TypeAlias = "Iterable[Sequence[Item] | None]"
+Replies: TypeAlias = "Iterable[Sequence[ReplyItem] | None]"
 """The result of `SendRequests`. A thread blocks for each reply as it iterates."""
 
 Step: TypeAlias = (

@@ -80,19 +80,19 @@ from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.store.segment import LEFT, REMOVED
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.fields import ttl_of
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 Result = TypeVar("Result")
 Results: TypeAlias = list[WriteResult | Unreached]
 
-IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
+IndexedResult: TypeAlias = tuple[int, Change, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 
 IN_DOUBT: Final = Unreached("", unknown=True)
 
 
 def write(
-    region: Region, runtime: Runtime | None, verb: Verb, items: Sequence[Item]
+    region: Region, runtime: Runtime | None, verb: Verb, items: Sequence[Change]
 ) -> Steps[Results]:
     """Execute each item, and return the results in order.
 
@@ -105,14 +105,14 @@ def write(
     return shield(region, runtime, steps, verb, items)
 
 
-def undo_later(region: Region, runtime: Runtime, item: Item) -> None:
+def undo_later(region: Region, runtime: Runtime, item: Change) -> None:
     """Delete *item* in the background, after the detached write that may add it."""
     steps = Write(region, runtime, Verb.DELETE, [item]).run_in_turn()
     detach(region, runtime, steps, Verb.DELETE, [item], is_cleanup=True)
 
 
 def _write_without_node(
-    region: Region, verb: Verb, items: Sequence[Item]
+    region: Region, verb: Verb, items: Sequence[Change]
 ) -> Steps[Results]:
     yield from ()
     is_disabled = check_disabled(region, verb.name.lower())
@@ -131,7 +131,7 @@ class Write:
     __slots__ = ("_items", "_region", "_runtime", "_verb", "log")
 
     def __init__(
-        self, region: Region, runtime: Runtime, verb: Verb, items: Sequence[Item]
+        self, region: Region, runtime: Runtime, verb: Verb, items: Sequence[Change]
     ) -> None:
         self._region = region
         self._runtime = runtime
@@ -321,7 +321,9 @@ class Write:
         outcomes = [*map(results.__getitem__, items)]
         yield from record_failures(runtime, verb, [*items.values()], outcomes)
 
-    def _abandon(self, items: Sequence[Item], sent: Sequence[PeerRequest] = ()) -> None:
+    def _abandon(
+        self, items: Sequence[Change], sent: Sequence[PeerRequest] = ()
+    ) -> None:
         abandon_writes(self._runtime, self._verb, items, sent)
 
     def _describe(self, keys: Keys) -> Subject:
@@ -339,7 +341,7 @@ def drop_own_copies(
     return result
 
 
-def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
+def set_remote(region: Region, runtime: Runtime, item: Change) -> bool | None:
     """Set another host's key on this thread, and return whether it was stored.
 
     This does `write_one` without the generators, unless a further step is needed. It
@@ -384,7 +386,7 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
 
 
 def write_one(
-    region: Region, runtime: Runtime | None, verb: Verb, item: Item
+    region: Region, runtime: Runtime | None, verb: Verb, item: Change
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
     if item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM:
@@ -445,7 +447,9 @@ def _write_slices(  # noqa: PLR0917
             removed += count
             results += found
     except BaseException:
-        abandon_writes(runtime, Verb.DELETE, [Item(key, b"", 0) for key in keys[end:]])
+        abandon_writes(
+            runtime, Verb.DELETE, [Change(key, b"", 0) for key in keys[end:]]
+        )
         raise
     return removed, results
 
@@ -489,7 +493,7 @@ def _write_slice(  # noqa: PLR0917
                 columns = keys, values, expires, now, time_ns()
                 outcomes = yield from runtime.store.write_many(*columns)
         except BaseException:
-            abandon_writes(runtime, Verb.DELETE, [Item(key, b"", 0) for key in keys])
+            abandon_writes(runtime, Verb.DELETE, [Change(key, b"", 0) for key in keys])
             raise
         if runtime.store.coherence.is_active:
             outdated = list_outdated(runtime, map(key_hash, compress(keys, outcomes)))
@@ -503,9 +507,9 @@ def _write_slice(  # noqa: PLR0917
         return removed, []
     left = [index for index, outcome in enumerate(outcomes) if outcome == LEFT]
     items = [
-        Item(keys[index], b"", 0)
+        Change(keys[index], b"", 0)
         if (value := values[index]) is None
-        else Item(keys[index], value, ttl_of(expires[index], now))
+        else Change(keys[index], value, ttl_of(expires[index], now))
         for index in left
     ]
     if runtime is None:
@@ -543,7 +547,7 @@ def _back_up_entries(
     if is_here and not (yield from find_witness(runtime)):
         return  # This host is cut off, and discards its loads when it returns.
     # No entry has this version, so the owners only name the backup hosts.
-    probe = Write(region, runtime, Verb.SET, [Item(k, b"", 0, when=1) for k in keys])
+    probe = Write(region, runtime, Verb.SET, [Change(k, b"", 0, when=1) for k in keys])
     yield from probe.execute()
     for each in probe.log.executed:
         each.must_read = not each.version
@@ -554,7 +558,7 @@ def _back_up_entries(
 
 
 def resolve_result(
-    region: Region, verb: Verb, item: Item, result: WriteResult | Unreached
+    region: Region, verb: Verb, item: Change, result: WriteResult | Unreached
 ) -> WriteResult:
     """Return *result*, or raise its error unless the cache ignores failed writes."""
     if region.lenient and isinstance(result, Unreached):
@@ -563,7 +567,7 @@ def resolve_result(
     return check_result(item, result)
 
 
-def check_result(item: Item, result: WriteResult | Unreached) -> WriteResult:
+def check_result(item: Change, result: WriteResult | Unreached) -> WriteResult:
     """Return *result*, or raise its error."""
     if isinstance(result, Unreached):
         raise _unreachable_error(item, result)
@@ -598,7 +602,7 @@ def report_stopped(region: Region, what: str) -> None:
     region.report_failed_write(NodeClosed(error))
 
 
-def _result_when_disabled(verb: Verb, item: Item) -> WriteResult:
+def _result_when_disabled(verb: Verb, item: Change) -> WriteResult:
     """Return the result of a write while caching is disabled."""
     if item.when not in {When.ANYTHING, When.NOTHING}:
         return NOTHING
@@ -609,12 +613,12 @@ def _result_when_disabled(verb: Verb, item: Item) -> WriteResult:
     return DONE if verb is Verb.SET else NOTHING
 
 
-def _result_when_ignored(verb: Verb, item: Item) -> WriteResult:
+def _result_when_ignored(verb: Verb, item: Change) -> WriteResult:
     """Return the result of a failed write in a cache that ignores failures."""
     return NOTHING if verb is Verb.SET else _result_when_disabled(verb, item)
 
 
-def _unreachable_error(item: Item, result: Unreached) -> PeerUnavailable:
+def _unreachable_error(item: Change, result: Unreached) -> PeerUnavailable:
     """Return the error for a write that its owner did not confirm."""
     what = f"key {redact_key(item.key)}"
     where = result.address or "its owner"

@@ -22,9 +22,8 @@ from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.store.coherence.tables import draw_number
 from meshcache.store.store import Store
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Item as Change
-from meshcache.wire.messages import Status
-from meshcache.wire.requests import MAX_STRINGS, Item
+from meshcache.wire.messages import Change, Status
+from meshcache.wire.requests import MAX_STRINGS, ReplyItem
 
 
 class Call(Protocol):
@@ -47,7 +46,7 @@ class Call(Protocol):
     started: float
     seconds: float
 
-    def take(self, replies: Iterable[Sequence[Item] | None], /) -> bool:
+    def take(self, replies: Iterable[Sequence[ReplyItem] | None], /) -> bool:
         """Use the replies, once; return whether every key has its result."""
 
     def list_hashes(self) -> list[int]:

@@ -30,7 +30,7 @@ from meshcache.logs import Logger
 from meshcache.model import ProcessKind
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.servers import (
     IsServing,
@@ -51,9 +51,9 @@ class _Default:
 
     def __init__(self) -> None:
         self.lock = CooperativeLock()
-        self.make: type[Node] = Node
-        self.node: Node | None = None
-        self.provisional: Node | None = None
+        self.make: type[Lifecycle] = Lifecycle
+        self.node: Lifecycle | None = None
+        self.provisional: Lifecycle | None = None
         self.was_created = self.has_caches = False
         self.is_overridden = False
         self.overrides: Keywords = {}
@@ -67,12 +67,12 @@ class _Default:
         if self.has_caches:  # A master that has loaded the application may have forked.
             watch_server(_start_when_serving, is_forked=True)
 
-    def create(self, settings: Keywords) -> Node:
+    def create(self, settings: Keywords) -> Lifecycle:
         self.overrides = STANDALONE if is_django_test_run() else {}
         self.was_created = True
         return self.make(**(settings | self.overrides))
 
-    def ensure(self, settings: Keywords) -> Node:
+    def ensure(self, settings: Keywords) -> Lifecycle:
         with self.lock:
             if self.node is None:
                 made = self.create(settings)
@@ -97,13 +97,13 @@ def _is_same(first: Config, second: Config) -> bool:
     return first == second and type(first.max_bytes) is type(second.max_bytes)
 
 
-def set_node_class(kind: type[Node]) -> None:
+def set_node_class(kind: type[Lifecycle]) -> None:
     """Set the class of the default node."""
     _default.make = kind
 
 
 @hide_locals
-def start(**settings: Unpack[Keywords]) -> Node:
+def start(**settings: Unpack[Keywords]) -> Lifecycle:
     """Start the default node unless it is running; see `meshcache.start`."""
     return _default.ensure(settings).start()
 
@@ -169,13 +169,13 @@ def _start_unasked() -> None:
         found.start_lazily(ProcessKind.SERVING)
 
 
-def node() -> Node:
+def node() -> Lifecycle:
     """Return the default node; see `meshcache.node`."""
     found = _default.node
     return _default.ensure({}) if found is None else found
 
 
-def is_default(candidate: Node) -> bool:
+def is_default(candidate: Lifecycle) -> bool:
     """Return whether *candidate* is the default node, without creating that."""
     return candidate is _default.node
 
@@ -223,7 +223,7 @@ def register(loader: Loader) -> None:
 
 
 @contextmanager
-def override(replacement: Node) -> Iterator[list[Attached]]:
+def override(replacement: Lifecycle) -> Iterator[list[Attached]]:
     """Make *replacement* the default node inside a `with` block.
 
     `start` returns it whatever the settings, and `stop` empties it. Caches switch to it

@@ -195,7 +195,7 @@ class Lifecycle:
             self._kind = kind
         if self._runner is None:
             with self._lock:
-                if self._runner is None and not self._disabled and not self._stopped:
+                if self._runtime is None and not self._disabled and not self._stopped:
                     self._launch()
                     flush_logs()
         if (runner := self._runner) is None:

@@ -25,7 +25,7 @@ from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, LEFT, Code
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.fields import expiry_of
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ _REFUSALS: Final = {
 def apply_write(
     store: Store,
     verb: Verb,
-    item: Item,
+    item: Change,
     hashed: int,
     clock: Clock,
     *,
@@ -134,7 +134,7 @@ def _convert_served(served: Result | Status) -> WriteResult:
 
 
 def apply_sets(
-    store: Store, items: Sequence[Item], clock: Clock, deadline: float = NEVER
+    store: Store, items: Sequence[Change], clock: Clock, deadline: float = NEVER
 ) -> StoreSteps[list[WriteResult | None]]:
     """Store a batch of values; None marks an item that needs `apply_write`."""
     if any(item.when != When.ANYTHING or not item.ttl_ms for item in items):
@@ -149,7 +149,7 @@ def apply_sets(
     return [None if outcome == LEFT else DONE for outcome in outcomes]
 
 
-def _meets_condition(item: Item, entry: Entry | None, found: Entry | None) -> bool:
+def _meets_condition(item: Change, entry: Entry | None, found: Entry | None) -> bool:
     """Return whether an item's condition holds; *found* is *entry* if it is fresh."""
     match item.when:
         case When.ANYTHING:
@@ -168,7 +168,7 @@ def _meets_condition(item: Item, entry: Entry | None, found: Entry | None) -> bo
 
 
 def _plan_write(
-    verb: Verb, item: Item, found: Entry | None, now: float
+    verb: Verb, item: Change, found: Entry | None, now: float
 ) -> WriteResult | tuple[bytes | None, float, WriteResult]:
     """Return the value, expiry and result of a write, or only the result of a no-op."""
     expires = expiry_of(item.ttl_ms, now)
@@ -188,7 +188,7 @@ def _plan_write(
 
 
 def _plan_incr(
-    item: Item, found: Entry | None, expires: float
+    item: Change, found: Entry | None, expires: float
 ) -> WriteResult | tuple[bytes | None, float, WriteResult]:
     envelope = Envelope(item.value) if found is None else unwrap(found.value)
     counted = increment_counter(envelope.body, item.delta, like=item.value)
@@ -213,12 +213,12 @@ def filter_fresh(entry: Entry | None, now: float) -> Entry | None:
     return entry if fresh and found.kind is Kind.VALUE else None
 
 
-def needs_stored_value(verb: Verb, item: Item) -> bool:
+def needs_stored_value(verb: Verb, item: Change) -> bool:
     """Return whether the result of a write depends on the key's current value."""
     return verb is not Verb.SET or item.when != When.ANYTHING
 
 
-def is_unconditional(verb: Verb, item: Item) -> bool:
+def is_unconditional(verb: Verb, item: Change) -> bool:
     """Return whether a write has the same effect whatever the key's current value."""
     return verb in {Verb.SET, Verb.DELETE} and item.when == When.ANYTHING
 

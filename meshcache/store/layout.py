@@ -33,7 +33,7 @@ from meshcache.hashing import PARTITIONS
 LAYOUT: Final = 11
 """The number of this layout. Processes with different layouts share no store."""
 RELEASED_LAYOUTS: Final = 10, 9, 7
-"""The layouts of releases 0.3 and 0.4, 0.2, and 0.1, which `host/migration.py`
+"""The layouts of releases 0.3 and 0.4, 0.2, and 0.1, which `host/upgrade.py`
 converts."""
 
 SEGMENTS: Final = 4

@@ -70,7 +70,7 @@ __all__ = [
 ]
 
 Result = TypeVar("Result")
-Change = TypeVar("Change", bound=Callable[..., Any])
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 _PARCEL_SECONDS: Final = 1.0
 _U64: Final = 2**64 - 1
@@ -81,13 +81,13 @@ WOKEN_MAX: Final = 4
 """The most writes, and loads ended by them, under one acquisition of the lock."""
 
 
-def _under_lock(change: Change) -> Change:
+def _under_lock(change: Method) -> Method:
     """Run a method under the segment's lock; return `BUSY` if that is taken."""
 
     def changed(self: Segment, *arguments: Any) -> Any:
         return self._call_locked(partial(change, self, *arguments), Code.BUSY)
 
-    return cast("Change", changed)
+    return cast("Method", changed)
 
 
 @final

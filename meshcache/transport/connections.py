@@ -54,7 +54,7 @@ from meshcache.wire.requests import (
     U32_MAX,
     WAITING_KINDS,
     WRITING_KINDS,
-    Item,
+    ReplyItem,
     encode_request,
     is_keepalive,
     parse_reply,
@@ -83,7 +83,7 @@ def _exchange_at_once(
     _idle: dict[str, list[TcpSocket]],
     _numbers: Iterator[int],
     /,
-) -> Sequence[Sequence[Item]] | None:
+) -> Sequence[Sequence[ReplyItem]] | None:
     """Return the replies to small requests on idle connections, if all come promptly.
 
     Only native/exchange.h does that. After None, each request is unsent or `in_flight`.
@@ -122,7 +122,7 @@ class Connections:
 
     def exchange(
         self, parts: Sequence[PeerRequest], deadline: float
-    ) -> Iterable[Sequence[Item] | None]:
+    ) -> Iterable[Sequence[ReplyItem] | None]:
         """Send all requests, and return their replies.
 
         Unless all come promptly, several replies are read lazily, so the caller
@@ -145,7 +145,7 @@ class Connections:
 
     def _exchange_slowly(
         self, parts: Sequence[PeerRequest], deadline: float
-    ) -> Iterator[Sequence[Item] | None]:
+    ) -> Iterator[Sequence[ReplyItem] | None]:
         try:
             for index, part in enumerate(parts):
                 polls = self._poll(parts[index:], deadline, self._greenlets)
@@ -156,7 +156,7 @@ class Connections:
 
     def _poll(
         self, parts: Sequence[PeerRequest], deadline: float, flags: int
-    ) -> Generator[float, None, Sequence[Item] | None]:
+    ) -> Generator[float, None, Sequence[ReplyItem] | None]:
         """Send *parts*, and return the reply to the first. Yields the times to sleep.
 
         With *flags* it never blocks. It gives up only just after reading the socket, so
@@ -209,7 +209,7 @@ class Connections:
         part.is_idle, part.reply = True, ()
         return pool.grow(address, lane if waits or pool.is_full(address) else None)
 
-    def _receive(self, part: PeerRequest, flags: int) -> Sequence[Item] | None:
+    def _receive(self, part: PeerRequest, flags: int) -> Sequence[ReplyItem] | None:
         """Return the reply to a request, or raise BlockingIOError."""
         assert part.in_flight is not None
         connection, number = part.in_flight
@@ -270,7 +270,7 @@ class Connections:
 
     def resume(
         self, parts: Sequence[PeerRequest], deadline: float
-    ) -> Generator[float, None, list[Sequence[Item] | None]]:
+    ) -> Generator[float, None, list[Sequence[ReplyItem] | None]]:
         """Return the replies of an interrupted exchange. Yields the times to sleep.
 
         Any thread may do this for resumable *parts*, and must then call `abandon`. It
@@ -334,7 +334,7 @@ class Connections:
 
     async def aexchange(
         self, parts: Sequence[PeerRequest], deadline: float
-    ) -> list[Sequence[Item] | None]:
+    ) -> list[Sequence[ReplyItem] | None]:
         """Send all requests, and return their replies."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
@@ -374,10 +374,10 @@ class Connections:
 
     async def _exchange_in_thread(
         self, parts: Sequence[PeerRequest], deadline: float
-    ) -> list[Sequence[Item] | None]:
+    ) -> list[Sequence[ReplyItem] | None]:
         import asyncio  # noqa: PLC0415 - only tasks need it
 
-        job = parts[0].job = Future[list[Sequence[Item] | None]]()
+        job = parts[0].job = Future[list[Sequence[ReplyItem] | None]]()
 
         def exchange() -> None:
             if job.set_running_or_notify_cancel():
@@ -481,13 +481,14 @@ class Connections:
 
 
 def _finish(
-    polls: Generator[float, None, Sequence[Item] | None], sleep: Callable[[float], None]
-) -> Sequence[Item] | None:
+    polls: Generator[float, None, Sequence[ReplyItem] | None],
+    sleep: Callable[[float], None],
+) -> Sequence[ReplyItem] | None:
     try:
         while True:
             sleep(next(polls))
     except StopIteration as end:
-        reply: Sequence[Item] | None = end.value
+        reply: Sequence[ReplyItem] | None = end.value
         return reply
 
 
@@ -512,5 +513,5 @@ def _close_on_loop(loop: asyncio.AbstractEventLoop, stream: Stream) -> None:
         stream.close(None)
 
 
-def _reply_if_unsent(part: PeerRequest, deadline: float) -> Sequence[Item] | None:
+def _reply_if_unsent(part: PeerRequest, deadline: float) -> Sequence[ReplyItem] | None:
     return [] if part.upstream.gone and monotonic() < deadline else None

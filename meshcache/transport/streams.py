@@ -29,7 +29,7 @@ from meshcache.wire.requests import (
     WAITING_KINDS,
     WRITE_WAIT,
     WRITING_KINDS,
-    Item,
+    ReplyItem,
     encode_request,
     is_keepalive,
     parse_reply,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from meshcache.transport.multiplexing import Slot
 
 
-NumberedReply: TypeAlias = tuple[int, Sequence[Item]]
+NumberedReply: TypeAlias = tuple[int, Sequence[ReplyItem]]
 """The number of a request, and one task's items of its reply."""
 
 ReplyFuture: TypeAlias = "asyncio.Future[NumberedReply | None]"
@@ -88,8 +88,8 @@ class PeerRequest:
     was_silent: bool = False
     is_resumable: bool = False
     is_torn: bool = False
-    reply: Sequence[Item] | None = ()
-    job: Future[list[Sequence[Item] | None]] | None = None
+    reply: Sequence[ReplyItem] | None = ()
+    job: Future[list[Sequence[ReplyItem] | None]] | None = None
 
     def may_run(self, now: float) -> bool:
         """Return whether this is a write that its owner may still execute."""
@@ -114,17 +114,17 @@ class PeerRequest:
         return upstream.gone or now >= max(deadline, self.kept_until)
 
     @property
-    def reply_if_lost(self) -> Sequence[Item] | None:
+    def reply_if_lost(self) -> Sequence[ReplyItem] | None:
         """The reply if the connection breaks: empty to retry, None if in doubt."""
         return None if self.kind in WRITING_KINDS else []
 
-    def accept_goodbye(self) -> Sequence[Item] | None:
+    def accept_goodbye(self) -> Sequence[ReplyItem] | None:
         """Return the reply if the node closes the connection in an orderly way."""
         self.upstream.gone = True
         self.is_idle = self.kind != WRITE_WAIT
         return [] if self.is_idle else None
 
-    def keep_alive(self, keepalive: Item, now: float) -> None:
+    def keep_alive(self, keepalive: ReplyItem, now: float) -> None:
         """Extend the wait for a load, whose node has said that it goes on."""
         self.upstream.used, self.silent_since = True, now
         self.kept_until = min(self.wait_until, now + keepalive[4])
@@ -293,17 +293,17 @@ class Stream:
                 self._is_batching = woken > 1
             more = bool(self._in_flight or splitter.frames)
 
-    def _extend_deadlines(self, keepalives: Sequence[Item]) -> None:
+    def _extend_deadlines(self, keepalives: Sequence[ReplyItem]) -> None:
         now = monotonic()
         for item in keepalives:
             if sent := self._in_flight.get(item[2]):
                 sent.waiters[0][0].keep_alive(item, now)
 
     def _deliver(
-        self, sent: _InFlight, number: int, epoch: int, items: Sequence[Item]
+        self, sent: _InFlight, number: int, epoch: int, items: Sequence[ReplyItem]
     ) -> None:
         """Give each waiting task its items of a reply."""
-        by_key, renewal = dict[bytes, Item](), list[Item]()
+        by_key, renewal = dict[bytes, ReplyItem](), list[ReplyItem]()
         if sent.keys and items:
             found = [*items]
             if sent.waiters[0][0].kind == READ_COPY:

@@ -67,7 +67,7 @@ from meshcache.transport.connections import Connections
 from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Cancel, Item, Verb, When
+from meshcache.wire.messages import Cancel, Change, Verb, When
 from meshcache.wire.requests import (
     LEASING_KINDS,
     PENDING,
@@ -456,7 +456,7 @@ class World:
         verb: Verb = Verb.SET,
         when: int = When.ANYTHING,
     ) -> Generator[Any, Any, Any]:
-        item = Item(key, value, NO_EXPIRY, 1, when)
+        item = Change(key, value, NO_EXPIRY, 1, when)
         (result,) = yield from writes.write(*self._raw(seat), verb, [item])
         return result
 

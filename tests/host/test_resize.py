@@ -12,7 +12,7 @@ from meshcache.store.changes import DONE, Clock, apply_write
 from meshcache.store.layout import CLOSED, SharedHeader
 from meshcache.store.partitions import PartitionEvent, State, apply_event, state_of
 from meshcache.store.segment import Code
-from meshcache.wire.messages import Item, Verb, When
+from meshcache.wire.messages import Change, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
 
 GROW = """
@@ -81,7 +81,7 @@ def test_a_load_in_progress_during_a_resize_restarts_and_is_not_stored(path):
 def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
     place, key = opened(open_store(path, SIZE)), KEYS[0]
     write(place, key, b"holder")
-    release = Item(key, b"holder", 0, when=When.SAME)
+    release = Change(key, b"holder", 0, when=When.SAME)
 
     with another(path, "resize_if_needed(place)", size=2 * SIZE):
         clock = Clock(1.0, time_ns())

@@ -17,7 +17,7 @@ from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock, WriteResult, apply_write
 from meshcache.wire import requests
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 from tests.native.office import Office
 
 EPOCH, MAX_BYTES, READER = 8, 100_000, 77
@@ -131,7 +131,7 @@ def compare_all(twins, old):
         for when in CONDITIONS:
             for value, ttl in [(ONE, 30_000), (ONE, 0), (b"\x02", -1)]:
                 twins.put(old)
-                if not twins.compare(verb, Item(KEY, value, ttl, 3, when)):
+                if not twins.compare(verb, Change(KEY, value, ttl, 3, when)):
                     left.add(verb)
     return left
 
@@ -158,28 +158,28 @@ def test_counters_of_every_width_are_encoded_as_in_python(twins, mark):
             counter = mark + NUMBERS.encode(start)
             for old in (counter, None):
                 twins.put(old)
-                assert twins.compare(Verb.INCR, Item(KEY, counter, -1, total - start))
+                assert twins.compare(Verb.INCR, Change(KEY, counter, -1, total - start))
 
 
 @pytest.mark.parametrize(("start", "delta"), [(2**63 - 1, 1), (-(2**63), -1)])
 def test_a_counter_that_overflows_is_left_to_python(twins, start, delta):
     twins.put(NUMBERS.encode(start))
 
-    assert not twins.compare(Verb.INCR, Item(KEY, ONE, -1, delta))
+    assert not twins.compare(Verb.INCR, Change(KEY, ONE, -1, delta))
 
 
 def test_a_batch_ends_before_the_change_that_needs_python(twins):
     twins.put(PLAIN["text"])
-    other = Item(b"c\0other", ONE, -1, 1)
+    other = Change(b"c\0other", ONE, -1, 1)
 
-    reply = twins.send(Verb.INCR, other, other, Item(KEY, ONE, -1, 1), other)
+    reply = twins.send(Verb.INCR, other, other, Change(KEY, ONE, -1, 1), other)
 
     assert [b"\x02", b"\x03"] == [item[1] for item in reply]
     assert b"\x04" == twins.send(Verb.INCR, other)[0][1]
 
 
 def test_a_program_is_left_to_python(twins):
-    assert twins.send(Verb.SET, Item(KEY, ONE, -1, 0, When.PROGRAM)) is None
+    assert twins.send(Verb.SET, Change(KEY, ONE, -1, 0, When.PROGRAM)) is None
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_a_reply_names_the_holders_of_copies(twins, verb, when, data):
     assert store.renew_lease(row, b"", monotonic() + 60)
     assert store.grant_copy(row, KEY, read(store).version, monotonic())
 
-    (item,) = twins.send(verb, Item(KEY, ONE, -1, 1, when))
+    (item,) = twins.send(verb, Change(KEY, ONE, -1, 1, when))
 
     written = WriteResult(Status.HIT, data, item[3])
     expected = describe_write(store, written, hashed, monotonic())
@@ -211,6 +211,6 @@ def test_a_reply_names_the_holders_of_copies(twins, verb, when, data):
 def test_nothing_leaks(twins, check_leaks):
     twins.put(PLAIN["large"])
 
-    check_leaks(lambda: twins.send(Verb.TOUCH, Item(KEY, b"", -1)))
+    check_leaks(lambda: twins.send(Verb.TOUCH, Change(KEY, b"", -1)))
 
     assert NEVER == read(twins.stores[0]).expires

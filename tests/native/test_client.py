@@ -32,7 +32,7 @@ from meshcache.store.coherence import tables
 from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.testing.network import Conditions
 from meshcache.wire import requests
-from meshcache.wire.messages import Item, Verb
+from meshcache.wire.messages import Change, Verb
 from meshcache.wire.recovery import Invalidation, Scope
 from meshcache.wire.requests import (
     AWAY,
@@ -381,7 +381,7 @@ class Reader:
         self.store.shared.trusted_until = worlds._clocks.monotonic() - 1
 
     def queue_delete(self):
-        abandon_writes(self.runtime, Verb.DELETE, [Item(b"another key", b"", 0)])
+        abandon_writes(self.runtime, Verb.DELETE, [Change(b"another key", b"", 0)])
 
     def abandon_write(self):
         write = DetachedWrite((_ for _ in ()), "c", [self.key[1]], 0, False)
@@ -417,7 +417,7 @@ def test_an_event_ends_a_copy(warm, event):
 @pytest.mark.parametrize("event", ["lose_trust", "queue_delete", "abandon_write"])
 def test_a_host_in_doubt_leaves_its_calls_to_python(warm, event):
     reader = Reader(warm[1], key := next(warm[2]))
-    write = partial(reader.client.write, Verb.SET, [Item(key[0], b"", 1)], 1.0, 1e6)
+    write = partial(reader.client.write, Verb.SET, [Change(key[0], b"", 1)], 1.0, 1e6)
     assert write()
     getattr(reader, event)()
 
@@ -465,8 +465,8 @@ def test_mutated_replies_are_taken_or_left_without_harm(warm):
         call, items = draw.choice([
             lambda: (client.read([key], True), [hit, lease]),  # noqa: B023
             lambda: (client.acquire((key,), True, b"", b""), [hit, lease]),  # noqa: B023
-            lambda: (client.write(Verb.SET, [Item(key[0], b"", 1)], 1, 1), [holders]),  # noqa: B023
-            lambda: (client.write(BACKED_UP, [Item(key[0], b"", 1)], 1, 1), [noted]),  # noqa: B023
+            lambda: (client.write(Verb.SET, [Change(key[0], b"", 1)], 1, 1), [holders]),  # noqa: B023
+            lambda: (client.write(BACKED_UP, [Change(key[0], b"", 1)], 1, 1), [noted]),  # noqa: B023
         ])()  # fmt: skip
         reply = parse_reply(mutate(draw, encode_reply(1, 1, items)))
         items = reply and draw.choice([reply[2], [*reply[2]]])
@@ -510,12 +510,12 @@ def test_calls_keep_no_reference(warm, check_leaks):
         assert client.read([key], True).take([[(1, b"v", 7, 0, 9.0), renewal]])
         assert not (call := client.acquire((key,), True, b"", b"")).take([None])
         assert [[0]] == call.list_positions()
-        call = client.write(Verb.SET, [Item(key[0], b"v", 1)], 1.0, 1e6)
+        call = client.write(Verb.SET, [Change(key[0], b"v", 1)], 1.0, 1e6)
         assert call.take([[holders]])
         assert client.drop(call.outdated).take([[status_item(1)]])
-        call = client.write(BACKED_UP, [Item(key[0], b"v", 1)], 1.0, 1e6)
+        call = client.write(BACKED_UP, [Change(key[0], b"v", 1)], 1.0, 1e6)
         assert call.take([[status_item(1, note)]])
-        assert None is client.write(Verb.SET, [Item(key[0], bytes(99_999), 1)], 1, 1)
+        assert None is client.write(Verb.SET, [Change(key[0], bytes(99_999), 1)], 1, 1)
 
     check_leaks(work, owner, key[0], client.client)
 

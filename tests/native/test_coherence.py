@@ -14,7 +14,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.model import Member, State, make_node_id
 from meshcache.store.coherence.tables import LOG_RECORDS, ROW_WORDS, Header, Row
 from meshcache.wire import requests as r
-from meshcache.wire.messages import Item, Verb
+from meshcache.wire.messages import Change, Verb
 from tests.native.office import Office
 
 pytestmark = pytest.mark.skipif(
@@ -90,7 +90,7 @@ def ask(monkeypatch):
 
 
 def write(ask, *keys):
-    changes = (r.encode_change(Item(key, b"v", -1)) for key in keys)
+    changes = (r.encode_change(Change(key, b"v", -1)) for key in keys)
     return ask(r.WRITE, r.encode_verb(Verb.SET), *changes)
 
 

@@ -27,7 +27,7 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.remote_leases import list_member_leases, list_request_leases
-from meshcache.wire.messages import Item, LoadLease, Verb, When
+from meshcache.wire.messages import Change, LoadLease, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 from meshcache.wire.requests import (
     FILL,
@@ -186,7 +186,7 @@ def bring(office, lease, key=MISSING, value=b"v", seconds=60.0):
 
 
 def put(office, key=MISSING, value=b"w", ttl=-1, **how):
-    item = Item(key, value, ttl, **{"when": When.ANYTHING, **how})
+    item = Change(key, value, ttl, **{"when": When.ANYTHING, **how})
     return office.ask(
         encode_request(WRITE, 9, EPOCH, [encode_verb(Verb.SET), encode_change(item)])
     )
@@ -288,7 +288,7 @@ def test_a_value_wakes_the_waiters_of_its_key(office, store, is_set):
 
 
 def put_many(office, values):
-    changes = (encode_change(Item(key, value, -1)) for key, value in values.items())
+    changes = (encode_change(Change(key, value, -1)) for key, value in values.items())
     reply = office.ask(
         encode_request(WRITE, 9, EPOCH, [encode_verb(Verb.SET), *changes])
     )
@@ -355,7 +355,7 @@ def test_a_malformed_request_falls_back_to_python(office, store):
         put(office, when=When.PROGRAM),
         put(office, b""),
     ]
-    whole = encode_change(Item(MISSING, b"", -1))
+    whole = encode_change(Change(MISSING, b"", -1))
     for kind, strings in (
         (FILL, ()),
         (FILL, (encode_fill(lease, 1.0), MISSING)),
@@ -397,7 +397,7 @@ def test_no_reference_or_memory_leaks(office, store, check_leaks):
 def test_a_write_is_executed_only_before_its_deadline(office, store, seconds, stored):
     before = monotonic()
     header = encode_verb(Verb.SET, before + seconds)
-    change = encode_change(Item(MISSING, b"w", -1))
+    change = encode_change(Change(MISSING, b"w", -1))
     reply = office.ask(encode_request(WRITE, 9, EPOCH, [header, change]))
     ((status, _, _, _, time),) = decode_reply(reply).items
 

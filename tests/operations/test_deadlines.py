@@ -14,7 +14,7 @@ from meshcache.store.changes import NOTHING, Clock, apply_write
 from meshcache.store.segment import Code, Segment
 from meshcache.store.store import Store
 from meshcache.wire import requests
-from meshcache.wire.messages import Item, Verb, When
+from meshcache.wire.messages import Change, Verb, When
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ def test_an_owner_that_pauses_in_python_does_not_write_afterwards(
         monkeypatch.setattr(Store, name, pause_before(getattr(Store, name)))
     strings = [
         requests.encode_verb(Verb.SET, deadline),
-        *(requests.encode_change(Item(key, b"late", -1)) for key in KEYS[:count]),
+        *(requests.encode_change(Change(key, b"late", -1)) for key in KEYS[:count]),
     ]
     frame = requests.encode_request(kind, 1, node.me.epoch, strings)
     if kind == requests.WRITE:
@@ -63,7 +63,7 @@ def test_a_lock_is_cleaned_up_although_its_owner_paused_while_adding_it(
     stamp, results = Segment._draw_version, []
 
     def write(verb, when):
-        item, clock = Item(key, b"holder", -1, 0, when), Clock(monotonic(), time_ns())
+        item, clock = Change(key, b"holder", -1, 0, when), Clock(monotonic(), time_ns())
         return run(None, apply_write(store, verb, item, key_hash(key), clock))
 
     def clean_up_during_the_pause(*arguments):

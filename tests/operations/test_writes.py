@@ -15,7 +15,7 @@ from meshcache.results import Unreached
 from meshcache.store.changes import NOTHING, WriteResult
 from meshcache.testing import isolated, time_travel
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 from meshcache.wire.requests import (
     AWAY,
     BUSY,
@@ -114,7 +114,7 @@ def test_a_broadcast_refused_by_a_stopped_node_raises_peer_unavailable(unconnect
 @pytest.mark.parametrize("lost", [ANN, BOB])
 def test_an_ignored_failure_gives_the_result_of_an_empty_cache(lost):
     region = meshcache.Cache("c", on_unreachable="ignore").region
-    item = Item(b"c\0n", b"\3", 1000, delta=2)
+    item = Change(b"c\0n", b"\3", 1000, delta=2)
 
     assert NOTHING == changes.resolve_result(region, Verb.SET, item, lost)
     assert NOTHING == changes.resolve_result(region, Verb.DELETE, item, lost)
@@ -126,12 +126,12 @@ def test_an_unconfirmed_write_raises_by_default():
     region = meshcache.Cache("c").region
 
     with pytest.raises(PeerTimeout, match="may or may not"):
-        changes.resolve_result(region, Verb.SET, Item(b"c\0n", b"\3", 1000), BOB)
+        changes.resolve_result(region, Verb.SET, Change(b"c\0n", b"\3", 1000), BOB)
 
 
 # --- keys of other hosts ------------------------------------------------------------
 
-ITEMS = [Item(b"c\0%d" % number, b"v", 1000) for number in range(3)]
+ITEMS = [Change(b"c\0%d" % number, b"v", 1000) for number in range(3)]
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.host.migration import supersede
 from meshcache.host.seals import has_seal
+from meshcache.host.upgrade import supersede
 from meshcache.store.layout import RELEASED_LAYOUTS
 from tests.releases import test_upgrade
 from tests.releases.test_upgrade import (

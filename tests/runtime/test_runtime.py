@@ -21,7 +21,7 @@ from meshcache.membership.core import Outbid
 from meshcache.operations.outbox import abandon_writes
 from meshcache.runtime import cluster as runners
 from meshcache.runtime.cluster import ClusterRunner
-from meshcache.wire.messages import Item, Verb
+from meshcache.wire.messages import Change, Verb
 from tests.conftest import PATIENCE
 from tests.operations.conftest import away
 
@@ -218,7 +218,7 @@ def test_the_outbox_is_handed_over_although_the_io_thread_stalls(settled_pair, u
 
     with ThreadPoolExecutor(1) as pool, stalled_io_thread(leaver):
         leaver._runtime._driver._turn_max = 0.0
-        unconfirmed = Item(full_key(b"users\0", "k")[0], b"", 0)
+        unconfirmed = Change(full_key(b"users\0", "k")[0], b"", 0)
         abandon_writes(leaver._runtime, Verb.DELETE, [unconfirmed])
         wait([pool.submit(leaver.stop)], timeout=0.5)
 

@@ -12,7 +12,7 @@ from meshcache.store.changes import Clock
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.recovery.restart import prepare_restart
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.wire.messages import Item
+from meshcache.wire.messages import Change
 from meshcache.wire.requests import BUSY, HIT
 
 HOSTS, KEY, CLOCK = (7, 8, 9), b"c\0key", Clock(1.0, 10**18)
@@ -65,14 +65,14 @@ def test_a_host_that_serves_a_key_confirms_only_the_changes_that_it_has(store):
     hashed = key_hash(KEY)
     store.shared.floors[partition_of(hashed)] = 0  # It has taken the key over.
     version = store.new_version(CLOCK.wall_ns)
-    assert BUSY == accept(store, Item(KEY, b"new", 1000, when=version))
-    assert HIT == accept(store, Item(KEY, b"", 0, when=version))
+    assert BUSY == accept(store, Change(KEY, b"new", 1000, when=version))
+    assert HIT == accept(store, Change(KEY, b"", 0, when=version))
 
     list(store.write(KEY, hashed, b"old", 2000.0, *CLOCK))
     stored = store.read_version(KEY, hashed)
-    assert BUSY == accept(store, Item(KEY, b"new", 1000, when=stored + 1))
-    assert BUSY == accept(store, Item(KEY, b"", 0, when=stored + 1))
-    assert HIT == accept(store, Item(KEY, b"old", 1000, when=stored))
+    assert BUSY == accept(store, Change(KEY, b"new", 1000, when=stored + 1))
+    assert BUSY == accept(store, Change(KEY, b"", 0, when=stored + 1))
+    assert HIT == accept(store, Change(KEY, b"old", 1000, when=stored))
 
 
 def test_only_the_latest_request_of_an_owner_may_change_its_backups(recovery):

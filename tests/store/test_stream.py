@@ -27,7 +27,7 @@ from meshcache.store.stream import (
     apply_blocks,
 )
 from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
-from meshcache.wire.messages import Item
+from meshcache.wire.messages import Change
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 from meshcache.wire.requests import HIT, LATE
 from tests.fuzz import stream_target
@@ -258,7 +258,7 @@ def push(backup, keys, read_at, size=1):
 
 @pytest.mark.parametrize(("step", "status"), [(-1, LATE), (1, HIT)])
 def test_a_backup_refuses_a_write_from_before_a_forgotten_delete(backup, step, status):
-    change = Item(KEYS[0], b"value", 9000, when=VERSION + step)
+    change = Change(KEYS[0], b"value", 9000, when=VERSION + step)
 
     assert status == finish(accept_changes(backup, 7, [change], CLOCK, is_late=False))
     assert (status == HIT) == bool(backup.get_any_state(KEYS[0], CLOCK.now))

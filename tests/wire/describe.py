@@ -24,8 +24,8 @@ from meshcache.wire.messages import (
     DATA,
     WRONG_CLUSTER,
     Accusation,
+    Change,
     Found,
-    Item,
     Reason,
     Status,
     Verb,
@@ -95,7 +95,7 @@ Maps, floats and extensions are not used.
 _RECORDS: Final = (
     Member,
     Accusation,
-    Item,
+    Change,
     Found,
     CarriedEntry,
     Invalidation,

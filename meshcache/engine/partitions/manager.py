@@ -61,7 +61,7 @@ _LEFTOVERS: Final = frozenset({State.LEAVING, State.PRECOPY})
 Keeper = tuple[HostRow, BackupState]
 """The host that keeps a partition which it has released, and that backup's state."""
 
-Change = Callable[[int, int], int]
+Transition = Callable[[int, int], int]
 """Takes a partition and its word, and returns its next one."""
 
 
@@ -349,7 +349,7 @@ class PartitionManager:
         return self._transition(partitions, change)
 
     def _transition(
-        self, partitions: Iterable[int], change: Change
+        self, partitions: Iterable[int], change: Transition
     ) -> StoreSteps[list[int]]:
         """Apply *change* under the segments' locks; return the changed partitions."""
         table, has_table = self.store.backups, self.store.coherence.is_active

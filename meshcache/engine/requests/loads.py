@@ -41,8 +41,8 @@ from meshcache.wire.requests import (
     MISS,
     PENDING,
     TIMED_OUT,
-    Item,
     LoadSpec,
+    ReplyItem,
     encode_lease,
     status_item,
 )
@@ -157,7 +157,7 @@ class LoadServer:
             for peer in self._cluster.peers:
                 self.drop_member(peer.member.node_id)
 
-    def _reply(self, request: _Request, item: Item) -> None:
+    def _reply(self, request: _Request, item: ReplyItem) -> None:
         if self._open.pop((request.route, request.number), None):
             self._context.respond(request.route, request.number, [item])
 

@@ -40,8 +40,7 @@ from meshcache.store.remote_leases import record_holder
 from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
-from meshcache.wire.messages import Item as Change
-from meshcache.wire.messages import LoadLease, Status, Verb
+from meshcache.wire.messages import Change, LoadLease, Status, Verb
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import Invalidation
 from meshcache.wire.requests import (
@@ -65,7 +64,7 @@ from meshcache.wire.requests import (
     WANT_BYTES,
     WRITE,
     BackupNote,
-    Item,
+    ReplyItem,
     Request,
     Stored,
     add_holders,
@@ -124,7 +123,7 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
     key_offset = WANT_BYTES if is_take else 0
     if not all(0 <= len(string) - key_offset <= MAX_KEY_BYTES for string in strings):
         return None
-    items: list[Item] = []
+    items: list[ReplyItem] = []
     misses = away = 0
     for string in strings[1:] if is_take else strings:
         if max_bytes < 0:
@@ -148,7 +147,7 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
     return encode_reply(request.number, epoch, items), hits, misses, away
 
 
-def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
+def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> ReplyItem:
     """Return the item for a hit or a miss."""
     if entry is None:
         return MISS, b"", 0, generation, 0.0
@@ -157,7 +156,7 @@ def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
 
 def describe_write(
     store: Store, result: WriteResult, hashed: int, now: float, note: bytes = b""
-) -> Item:
+) -> ReplyItem:
     """Return the item for an executed write, with the holders of its key's copies."""
     version = result.version
     if result.status == HIT and not (version or result.number):
@@ -217,7 +216,7 @@ def read_current(
     return False if is_disturbed else entry
 
 
-def limit_reply(context: Context, items: Iterable[Item]) -> Iterator[Item]:
+def limit_reply(context: Context, items: Iterable[ReplyItem]) -> Iterator[ReplyItem]:
     """Yield items up to the one that takes the reply past `max_batch_bytes`."""
     remaining = context.config.max_batch_bytes
     for item in items:
@@ -229,7 +228,7 @@ def limit_reply(context: Context, items: Iterable[Item]) -> Iterator[Item]:
 
 def redirect(
     context: Context, manager: PartitionManager, cluster: Cluster, hashed: int
-) -> Item:
+) -> ReplyItem:
     """Return the item for a key that this host cannot serve now. Thread-safe."""
     context.counters.not_owner_sent += 1
     if manager.store.accepts_writes(hashed):
@@ -324,7 +323,9 @@ class RequestHandler:
         """Return the result of `read_current` on this host."""
         return read_current(self._manager, key, terms, now)
 
-    def _read_current(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _read_current(
+        self, _: Route, request: Request, now: float
+    ) -> Iterator[ReplyItem]:
         header, *keys = request.strings
         terms = decode_backup_terms(header)
         found = (self.read_current(check_key(key), terms, now) for key in keys)
@@ -333,7 +334,9 @@ class RequestHandler:
         )
         return limit_reply(self._context, items)
 
-    def _read_each(self, route: Route, request: Request, now: float) -> Iterator[Item]:
+    def _read_each(
+        self, route: Route, request: Request, now: float
+    ) -> Iterator[ReplyItem]:
         store, counters = self._store, self._context.counters
         for key in map(check_key, request.strings):
             hashed = key_hash(key)
@@ -347,7 +350,7 @@ class RequestHandler:
 
     def _grant_copies(
         self, route: Route, request: Request, now: float
-    ) -> Iterator[Item]:
+    ) -> Iterator[ReplyItem]:
         """Renew the caller's lease, and serve a `READ` or a `TAKE` with copies."""
         store, (*strings, last) = self._store, request.strings
         reader, cursor = decode_reader(last)
@@ -368,21 +371,23 @@ class RequestHandler:
             yield status, value, version, is_granted, seconds
         yield status_item(MISS) if renewal is None else encode_renewal(*renewal)
 
-    def _drop(self, _: Route, request: Request, _now: float) -> Iterator[Item]:
+    def _drop(self, _: Route, request: Request, _now: float) -> Iterator[ReplyItem]:
         (records,) = request.strings
         if not len(records) % 8:
             self._store.stamps.apply(records)
             yield status_item(HIT)
 
-    def _bar(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _bar(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         (reader,) = request.strings
         self._store.readers.bar(decode_reader(reader)[0], now)
         yield status_item(HIT)
 
-    def _take(self, route: Route, request: Request, now: float) -> Iterator[Item]:
+    def _take(self, route: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         return limit_reply(self._context, self._take_each(route, request, now))
 
-    def _take_each(self, route: Route, request: Request, now: float) -> Iterator[Item]:
+    def _take_each(
+        self, route: Route, request: Request, now: float
+    ) -> Iterator[ReplyItem]:
         context = self._context
         store = self._store
         (header, *wants) = request.strings
@@ -411,7 +416,7 @@ class RequestHandler:
             else:
                 yield BUSY, b"", 0, generation, 0.0
 
-    def _fill(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _fill(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         header, key, value = request.strings
         lease, seconds = decode_fill(header)
         hashed = key_hash(check_key(key))
@@ -426,7 +431,7 @@ class RequestHandler:
         if _try_now(steps) is not None:
             yield HIT, b"", 0, 0, NEVER
 
-    def _fail(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _fail(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         store = self._store
         clock = self._clock(now)
         (failure, *leased) = request.strings
@@ -440,7 +445,7 @@ class RequestHandler:
                 return
             yield status_item(HIT)
 
-    def _write(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _write(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         clock = self._clock(now)
         verb, items = decode_write(request.strings)
         deadline = decode_deadline(request.strings)
@@ -479,7 +484,7 @@ class RequestHandler:
         steps = apply_write(self._store, verb, item, hashed, clock, deadline=deadline)
         return _try_now(steps) or WriteResult(Status.BUSY, b"")
 
-    def _replicate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _replicate(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         deadline, owner, changes = decode_replicate(request.strings)
         if owner and deadline == -NEVER:  # The caller needs this host's time first.
             yield LATE, b"", 0, 0, now
@@ -488,7 +493,9 @@ class RequestHandler:
         steps = accept_changes(self._store, owner, changes, clock, is_late=is_late)
         yield _try_now(steps) or BUSY, b"", 0, 0, now
 
-    def _invalidate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+    def _invalidate(
+        self, _: Route, request: Request, now: float
+    ) -> Iterator[ReplyItem]:
         version, records = decode_invalidations(request.strings)
         invalidator, clock = self._manager.recovery.invalidator, self._clock(now)
 

@@ -41,7 +41,7 @@ from meshcache.model import Unset
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
 from meshcache.operations.steps import require_asyncio
-from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.lifecycle import Lifecycle
 
 INSTALLATION: Final = "site-packages"
 """The name under which all installed packages count, whenever the release does."""
@@ -171,7 +171,7 @@ class FunctionIdentity:
         identity.uncovered = uncovered
         return identity
 
-    def name_release(self, node: Node) -> str:
+    def name_release(self, node: Lifecycle) -> str:
         """Return the release that this process runs, whether or not it counts.
 
         Raises:
@@ -240,7 +240,7 @@ class FunctionIdentity:
             if in_shell:
                 self._earlier[has_objects] = walked, fingerprint
 
-    def _complete(self, node: Node, found: Dependencies) -> Fingerprint:
+    def _complete(self, node: Lifecycle, found: Dependencies) -> Fingerprint:
         """Add what must be read from files, and return the fingerprint."""
         names = sorted(filter(is_config_file, found.texts))
         found.parts += describe_libraries(found.libraries, node.find_store_folder)
@@ -310,7 +310,7 @@ class FunctionIdentity:
             found.parts.append(("the project's folder", str(folder)))
         return found
 
-    def _add_release(self, node: Node, found: Dependencies) -> str:
+    def _add_release(self, node: Lifecycle, found: Dependencies) -> str:
         """Return the project's digest; add what else belongs to the release."""
         release = find_release(self._root, self._defined, node.find_store_folder)
         release = release.extend(found.modules, node.find_store_folder)
@@ -320,7 +320,7 @@ class FunctionIdentity:
         return release.digest
 
     def _add_configuration(
-        self, node: Node, found: Dependencies, names: list[str]
+        self, node: Lifecycle, found: Dependencies, names: list[str]
     ) -> tuple[str, ...]:
         """Count the configuration files of these names; return what is not covered."""
         if not names:
@@ -333,14 +333,14 @@ class FunctionIdentity:
         return tuple(Path(name).name for name in names if not files[name])
 
     def _add_files(
-        self, node: Node, found: Dependencies, path: str, files: list[str]
+        self, node: Lifecycle, found: Dependencies, path: str, files: list[str]
     ) -> None:
         name = Path(path).name
         if files and name not in node.config.per_worker:
             found.parts.append((name, digest_files(files, self._module)))
 
     def _combine(
-        self, node: Node, found: Dependencies, release: str | None
+        self, node: Lifecycle, found: Dependencies, release: str | None
     ) -> Fingerprint:
         codec = self._settings.codec or self._cache.codec
         codec_name = codec if isinstance(codec, str) else codec.name

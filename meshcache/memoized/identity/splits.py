@@ -25,11 +25,11 @@ from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.keys import ClusterKey
 from meshcache.transport.threads import start_thread
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 RECORD_TTL: Final = 86_400.0
 RECHECK_INTERVAL: Final = 60.0
@@ -60,7 +60,7 @@ class _Split(NamedTuple):
 class SplitMonitor:
     """Compares the memoized functions of one running node with other workers'."""
 
-    def __init__(self, node: Node, runtime: Runtime) -> None:
+    def __init__(self, node: Lifecycle, runtime: Runtime) -> None:
         self._node = node
         self._runtime = runtime
         self._checks: WeakKeyDictionary[Region, _Check] = WeakKeyDictionary()
@@ -140,7 +140,7 @@ class SplitMonitor:
         registry, runtime = self._registry, self._runtime
         full, _ = registry.locate_key(runtime, key)
         body = json.dumps(own).encode()
-        item = Item(full, body, int(RECORD_TTL * 1000))
+        item = Change(full, body, int(RECORD_TTL * 1000))
         add = write_one(registry, runtime, Verb.SET, item._replace(when=When.NOTHING))
         if run(runtime, add).status is Status.HIT:
             return

@@ -30,7 +30,7 @@ from meshcache.runtime.loading.chain import loading, must_skip_store
 from meshcache.runtime.metrics.tracing import title
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.record import Entry
-from meshcache.wire.messages import Item, Status, Verb
+from meshcache.wire.messages import Change, Status, Verb
 
 GRACE_PERIOD: Final = 2.0
 """Seconds that an application may take between a change and its invalidation."""
@@ -104,7 +104,7 @@ def _audit(
             and (yield from _loads_other_value(region, second, entry.value))
         ):
             # A TTL of 0 deletes. Unlike DELETE, it also confirms a cached error.
-            item = Item(first.op.key, b"", 0, when=entry.version)
+            item = Change(first.op.key, b"", 0, when=entry.version)
             deleted = yield from write_one(region, runtime, Verb.SET, item)
             if deleted.status is Status.HIT:
                 _report_mismatch(region, item.key, age)

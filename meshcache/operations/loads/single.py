@@ -56,7 +56,7 @@ from meshcache.runtime.metrics import tracing
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.record import Entry
 from meshcache.wire.fields import U64_MAX, ttl_of
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Change, Status, Verb, When
 
 NO_NODE_TIMEOUT: Final = 3600.0
 """Seconds that an async loader may take when there is no node, and so no setting."""
@@ -466,7 +466,7 @@ def refresh(
     elif runtime.store.coherence.is_active:
         # Hosts may have copied the previous value meanwhile. A write that changes
         # nothing waits for those copies like any other.
-        unchanged = Item(op.key, b"", 0, when=When.NOTHING)
+        unchanged = Change(op.key, b"", 0, when=When.NOTHING)
         yield from write_one(region, runtime, Verb.TOUCH, unchanged)
     return loaded.value
 
@@ -486,7 +486,7 @@ def _override_earlier_loads(
         if entry is None:
             break
         ttl_ms = ttl_of(entry.expires, monotonic())
-        item = Item(op.key, entry.value, ttl_ms, when=entry.version)
+        item = Change(op.key, entry.value, ttl_ms, when=entry.version)
         if (yield from write_one(region, runtime, Verb.SET, item)).status is Status.HIT:
             return entry.value
     yield from delete_many(region, runtime, [op.key])

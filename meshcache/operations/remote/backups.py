@@ -39,7 +39,7 @@ from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
-from meshcache.wire.messages import Item
+from meshcache.wire.messages import Change
 from meshcache.wire.replication import Writer
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
@@ -313,7 +313,7 @@ def _find_deadline(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> float:
 
 
 def _accept_here(
-    runtime: Runtime, owner: int, changes: list[Item], writes: list[ExecutedWrite]
+    runtime: Runtime, owner: int, changes: list[Change], writes: list[ExecutedWrite]
 ) -> Steps[int]:
     clock = Clock(monotonic(), time_ns())
     is_late = clock.now > _find_deadline(runtime, writes)

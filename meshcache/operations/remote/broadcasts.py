@@ -250,11 +250,14 @@ def _run_round(
     stores = {runtime.me.store, *(each.peer.member.store for each in upstreams)}
     for items in replies:
         # A reply ends before the first record that was not applied.
-        if items and len(items) == len(records) and (last := items[-1])[0] == HIT:
-            version = max(version, last[2])
-            listings.add(last[1])
-        else:
+        if not items or len(items) != len(records):
             is_confirmed = False
+            continue
+        status, hosts, their_version, _, _ = items[-1]
+        is_confirmed &= status == HIT
+        if status == HIT:
+            version = max(version, their_version)
+            listings.add(hosts)
     is_confirmed &= all(stores.issuperset(decode_hosts(each)) for each in listings)
     return version if is_confirmed else None
 

@@ -58,7 +58,7 @@ from meshcache.wire.requests import (
     READ,
     TAKE,
     TIMED_OUT,
-    Item,
+    ReplyItem,
     decode_lease,
     encode_fill,
     encode_lease,
@@ -162,17 +162,17 @@ def fail_remote(
     return {key for keys, items in pairs for key in [*keys][: len(items or ())]}
 
 
-def _decode_grant(item: Item) -> ReadResult | Granted:
+def _decode_grant(item: ReplyItem) -> ReadResult | Granted:
     """Decode a `HIT` or `LEASED` item of an immediate reply."""
     return decode_hit(item) or _decode_lease(item)
 
 
-def _decode_lease(item: Item) -> Granted:
+def _decode_lease(item: ReplyItem) -> Granted:
     lease = decode_lease(item[1])
     return UNSHARED_LOAD if lease is None else Granted(lease, item[2], Tier.FILL, None)
 
 
-def _decode_load(item: Item) -> Acquired:
+def _decode_load(item: ReplyItem) -> Acquired:
     """Decode the final reply to a `LOAD`."""
     status, value, version, _, seconds = item
     if status in {HIT, LOADED}:
@@ -245,7 +245,7 @@ class _TryLeases(_LeaseCall[Busy]):
         return PeerRequest(upstream, TAKE, [self._header, *strings])
 
     def accept(
-        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[ReplyItem]
     ) -> Iterable[IndexedItem]:
         for index, item in zip(indexes, items, strict=False):
             if item[0] in _GRANTS:
@@ -339,7 +339,7 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         super().handle_reply(attempt, indexes)
 
     def accept(
-        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[ReplyItem]
     ) -> Iterable[IndexedItem]:
         item = items[0]
         status = item[0]

@@ -38,11 +38,11 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, Item
+from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, ReplyItem
 
 Other = TypeVar("Other")
 
-Consumer: TypeAlias = Callable[[list[int], Sequence[Item]], Iterable[IndexedItem]]
+Consumer: TypeAlias = Callable[[list[int], Sequence[ReplyItem]], Iterable[IndexedItem]]
 """Uses the items of a reply in bulk, and returns those it did not use.
 
 It is given the keys' positions, and the items, which may be fewer."""
@@ -101,7 +101,7 @@ def read_remote(
     return (yield from call.read(indexes, outage_timeout, waits=waits))
 
 
-def decode_hit(item: Item) -> ReadResult | None:
+def decode_hit(item: ReplyItem) -> ReadResult | None:
     """Return the value in an item, without a copy; None unless it is a hit."""
     status, value, version, _, seconds = item
     if status != HIT:
@@ -326,7 +326,7 @@ class Read(Lookup[Unanswered | None]):
         yield from ()
 
     def accept(
-        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[ReplyItem]
     ) -> Iterable[IndexedItem]:
         """Record the hits and the misses."""
         pairs: Iterable[IndexedItem] = zip(indexes, items, strict=False)

@@ -57,12 +57,12 @@ from meshcache.wire.requests import (
     HIT,
     MAX_STRINGS,
     WAITING_FORM,
-    Item,
+    ReplyItem,
 )
 
 Result = TypeVar("Result")
 
-IndexedItem: TypeAlias = tuple[int, Item]
+IndexedItem: TypeAlias = tuple[int, ReplyItem]
 """A key's position in the batch, and the reply for it."""
 
 HostKeys: TypeAlias = tuple[list[int], list[bytes]]
@@ -94,7 +94,7 @@ class Attempt(NamedTuple):
 
     part: PeerRequest
     deadline: float
-    items: Sequence[Item] | None
+    items: Sequence[ReplyItem] | None
     turns_at: float = NEVER
 
     @property
@@ -190,7 +190,7 @@ class RemoteCall(ABC, Generic[Result]):
 
     @abstractmethod
     def accept(
-        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[ReplyItem]
     ) -> Iterable[IndexedItem]:
         """Record the results in a reply; return the items that are not results."""
 

@@ -24,7 +24,7 @@ from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.segment import Code
 from meshcache.store.store import Store, StoreSteps
 from meshcache.wire.fields import expiry_of
-from meshcache.wire.messages import Item
+from meshcache.wire.messages import Change
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE
 
 STEP_BYTES: Final = 64_000
@@ -151,7 +151,7 @@ def remove_replica(store: Store, key: bytes, clock: Clock) -> StoreSteps[None]:
         yield from store.merge((key, b"", version, 0.0), *clock)
 
 
-def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[bool]:
+def update_backup(store: Store, change: Change, clock: Clock) -> StoreSteps[bool]:
     """Apply a write to its key's backup, if that is here, ahead of the owner's stream.
 
     Its `when` is its version, or 0 for a removal whose version is unknown. A partition
@@ -175,7 +175,7 @@ def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[bool]:
 
 
 def accept_changes(
-    store: Store, owner: int, changes: Iterable[Item], clock: Clock, *, is_late: bool
+    store: Store, owner: int, changes: Iterable[Change], clock: Clock, *, is_late: bool
 ) -> StoreSteps[int]:
     """Back up the changes that the host *owner* has executed, and return a status.
 

@@ -29,7 +29,7 @@ from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.wire.messages import Item
+from meshcache.wire.messages import Change
 from meshcache.wire.recovery import HistoryGap, make_pattern_record
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
@@ -312,7 +312,7 @@ def test_the_loads_of_an_absence_are_removed_from_the_whole_index(manager, monke
 def test_a_backup_stores_no_value_that_comes_late(manager, is_late):
     store = manager.store
     finish(manager.release([PARTITION], OTHER_HOST, 0))
-    change = Item(KEY, b"new", 1000, when=store.new_version(CLOCK.wall_ns + 10**6))
+    change = Change(KEY, b"new", 1000, when=store.new_version(CLOCK.wall_ns + 10**6))
 
     finish(purge.accept_changes(store, OTHER_HOST, [change], CLOCK, is_late=is_late))
 
@@ -472,7 +472,7 @@ def test_a_change_for_the_backup_does_not_replace_a_value_that_is_served(manager
     finish(manager.receive([PARTITION], 1))
     version = manager.store.new_version(CLOCK.wall_ns + 10**6)
 
-    finish(purge.update_backup(manager.store, Item(KEY, b"", 0, when=version), CLOCK))
+    finish(purge.update_backup(manager.store, Change(KEY, b"", 0, when=version), CLOCK))
 
     assert b"old" == read(manager)
 

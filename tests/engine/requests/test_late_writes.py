@@ -16,7 +16,7 @@ from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.steps import SendRequests
 from meshcache.store.recovery.invalidator import Invalidator
 from meshcache.testing.network import Conditions
-from meshcache.wire.messages import Item, Verb
+from meshcache.wire.messages import Change, Verb
 from tests.engine.invalidation.test_outbox import (
     call,
     count_old,
@@ -344,7 +344,7 @@ def test_a_replayed_delete_is_not_executed_after_it_was_repeated(scene):
     key, runtime = full_key(b"c\0", scene.key)[0], mesh.runtime(seats[CALLER])
 
     def queue(_seat):
-        abandon_writes(runtime, Verb.DELETE, [Item(key, b"", 0)])
+        abandon_writes(runtime, Verb.DELETE, [Change(key, b"", 0)])
         yield from ()
 
     mesh.do(CALLER, queue)  # The engine learns the owner's time.

@@ -11,7 +11,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.layout import ARRIVING_BIT, CLOSED, SEGMENT_SHIFT
 from meshcache.testing import isolated
-from meshcache.wire.messages import Cancel, Item, LoadLease, Status, Verb, When
+from meshcache.wire.messages import Cancel, Change, LoadLease, Status, Verb, When
 from meshcache.wire.requests import (
     AWAY,
     BUSY,
@@ -168,18 +168,18 @@ def test_leases_of_a_departed_member_are_released(host):
 
 def test_a_batch_of_writes_has_a_result_for_each_key(host):
     other = KEY + b"2"
-    stored = Item(KEY, b"v", 60_000), Item(other, b"w", -1)
+    stored = Change(KEY, b"v", 60_000), Change(other, b"w", -1)
 
     assert [(Status.HIT, b"")] * 2 == host.write(Verb.SET, *stored)
     assert [(HIT, b"v"), (HIT, b"w")] == [host.read(), host.read(other)]
     assert [(Status.HIT, b""), (Status.MISS, b"")] == host.write(
-        Verb.DELETE, Item(other, b"", 0), Item(other, b"", 0)
+        Verb.DELETE, Change(other, b"", 0), Change(other, b"", 0)
     )
     assert (MISS, b"") == host.read(other)
 
 
 def test_writes_to_a_locked_segment_are_reported_busy(host):
-    items = [Item(b"c\0%d" % number, b"v", -1) for number in range(20)]
+    items = [Change(b"c\0%d" % number, b"v", -1) for number in range(20)]
     locked = [key_hash(item.key) >> SEGMENT_SHIFT == 1 for item in items]
     segment = host.runtime.store.segments[1]
     assert segment.enter()
@@ -193,7 +193,7 @@ def test_writes_to_a_locked_segment_are_reported_busy(host):
 
 
 def test_a_conditional_write_checks_its_condition(host):
-    first, second = (Item(KEY, value, -1, 0, When.NOTHING) for value in (b"1", b"2"))
+    first, second = (Change(KEY, value, -1, 0, When.NOTHING) for value in (b"1", b"2"))
 
     assert [(Status.HIT, b"")] == host.write(Verb.SET, first)
     assert [(Status.MISS, b"")] == host.write(Verb.SET, second)
@@ -201,7 +201,7 @@ def test_a_conditional_write_checks_its_condition(host):
 
 
 def test_incr_replies_with_the_new_number(host):
-    more = Item(KEY, b"\x05", -1, 2)
+    more = Change(KEY, b"\x05", -1, 2)
 
     assert [(Status.HIT, b"\x07"), (Status.HIT, b"\x09")] == host.write(
         Verb.INCR, more, more
@@ -211,15 +211,15 @@ def test_incr_replies_with_the_new_number(host):
 def test_remote_and_oversized_writes_are_refused():
     with isolated(max_value_bytes="64KiB") as node:
         host = Host(node)
-        large = Item(KEY, bytes(70_000), -1)
+        large = Change(KEY, bytes(70_000), -1)
 
         assert [(Status.TOO_LARGE, b"")] == host.write(Verb.SET, large)
         host.runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
-        assert [(Status.NOT_OWNER, b"")] == host.write(Verb.SET, Item(KEY, b"v", -1))
+        assert [(Status.NOT_OWNER, b"")] == host.write(Verb.SET, Change(KEY, b"v", -1))
 
 
 def test_arrived_entries_are_served_during_a_handover(host):
-    host.write(Verb.SET, Item(KEY, b"v", -1))
+    host.write(Verb.SET, Change(KEY, b"v", -1))
     host.runtime.store.shared.floors[:] = array("Q", [ARRIVING_BIT]) * PARTITIONS
 
     assert (HIT, b"v") == host.take()

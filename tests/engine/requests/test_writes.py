@@ -14,7 +14,7 @@ from meshcache.store.partitions import PartitionEvent, apply_event
 from meshcache.store.recovery.purge import purge
 from meshcache.testing.network import Conditions
 from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Item, Status, Verb
+from meshcache.wire.messages import Change, Status, Verb
 
 pytestmark = pytest.mark.slow
 
@@ -125,7 +125,7 @@ def test_a_lenient_cache_does_not_wait_for_a_silent_owner(world):
     mesh.simulator.advance(0.1)
 
     def hastily(seat, key):
-        batch = Verb.SET, [Item(key, ONE, NO_EXPIRY)], [(key, key_hash(key))]
+        batch = Verb.SET, [Change(key, ONE, NO_EXPIRY)], [(key, key_hash(key))]
         region = mesh.cache(seat, "c", on_unreachable="ignore").region
         steps = write_remote(region, mesh.runtime(seat), *batch, WriteLog())
         return (yield from steps)[0]
