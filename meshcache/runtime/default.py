@@ -27,7 +27,6 @@ from meshcache.config.timers import (
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.logs import Logger
-from meshcache.model import ProcessKind
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import Lifecycle
@@ -166,7 +165,7 @@ def _start_unasked() -> None:
             for loader in _default.loaders.values():
                 found.register(loader)
     if found is not None:
-        found.start_lazily(ProcessKind.SERVING)
+        found.start_lazily(serves=True)
 
 
 def node() -> Lifecycle:

@@ -171,6 +171,11 @@ class Lifecycle:
             return NodeState.STOPPED
         return NodeState.NEW if self._runtime is None else NodeState.RUNNING
 
+    @property
+    def starts_with_worker(self) -> bool:
+        """Whether this process is a server's worker that starts its node unasked."""
+        return watcher.is_running
+
     def start(self) -> Self:
         """Start this node unless it is running.
 
@@ -182,9 +187,9 @@ class Lifecycle:
             self._running()
         return self
 
-    def start_lazily(self, kind: ProcessKind = ProcessKind.SCRIPT) -> None:
+    def start_lazily(self, *, serves: bool = False) -> None:
         """Start this node unless it was stopped, as a cache or a worker would."""
-        self._running(kind)
+        self._running(ProcessKind.SERVING if serves else ProcessKind.SCRIPT)
 
     def _running(self, kind: ProcessKind = ProcessKind.SERVING) -> Runtime | None:
         """Return the runtime, started if need be; None when disabled or stopped.
@@ -237,7 +242,7 @@ class Lifecycle:
             self._rebind()
             runner.stop(LEAVE_TIMEOUT)
             raise
-        is_late = not (is_asked or watcher.is_running) and runtime.handle.founder
+        is_late = not (is_asked or self.starts_with_worker) and runtime.handle.founder
         if is_late and config.seeds:
             warn_of_late_start()
 
