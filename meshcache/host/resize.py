@@ -52,7 +52,10 @@ from meshcache.store.segment import Code, format_segment
 from meshcache.store.store import LockUnavailable, Store
 
 COPY_SECONDS: Final = 0.2
-"""Seconds for copying one segment. Entries that are not copied by then are lost."""
+"""CPU time for copying one segment. Entries that are not copied by then are lost.
+
+A wait for the CPU does not count, as a reload is just when a host is short of it.
+"""
 
 _VERSIONS: Final = 1 << 24
 """More than the entries that are copied within that time."""
@@ -165,13 +168,13 @@ def _copy(
 ) -> int:
     """Copy a segment's live entries, the best first; return about how many are left."""
     store, turns = handle.store, handle.store.headers[number]
-    began, wall = monotonic(), time_ns()
+    began, wall, end = monotonic(), time_ns(), time.thread_time() + COPY_SECONDS
     total, skipped = turns[Words.COUNTERS + Counted.ENTRIES], 0
     for copied, key in enumerate(rank_keys(Entries(store.shared, memory))):
         if not copied % _CLOCK_INTERVAL:
             # Show waiting writers that this process is not paused.
             turns[Words.TURNS] += 1
-            if monotonic() > began + COPY_SECONDS:
+            if time.thread_time() > end:
                 return skipped + total - copied
         hashed = hash_of(key)
         found = store.gets[number](key, hashed, began)
