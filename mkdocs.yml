@@ -61,6 +61,6 @@ nav:
   - changelog.md
   - For contributors:
       - contributing.md
-      - explanation/architecture.md
-      - explanation/protocol.md
+      - internals/architecture.md
+      - internals/protocol.md
       - reference/wire.md

@@ -94,7 +94,7 @@ def test_every_link_resolves(path):
 
 
 def test_the_architecture_page_names_only_files_that_exist():
-    text = (ROOT / "docs" / "explanation" / "architecture.md").read_text()
+    text = (ROOT / "docs" / "internals" / "architecture.md").read_text()
     names = re.findall(r"`([\w/]+(?:/|\.py|\.h))`", text)
     bases = ROOT, ROOT / "meshcache"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from meshcache.store.partitions import TRANSITIONS
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs/explanation/protocol.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")
 
 
 def list_definitions(path: Path) -> list[str]:

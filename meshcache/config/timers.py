@@ -8,7 +8,7 @@ is a constant, and the settings only move the timers above it:
     MAX_BACKUP_DELAY < EARLIEST_VERDICT
 
 A timer that must outlast a verdict grows with the settings (`Settings.detection_time`).
-docs/explanation/protocol.md says what each inequality prevents.
+docs/internals/protocol.md says what each inequality prevents.
 
 In a start or a stop, whoever waits for something waits longer than that can take:
 
