@@ -37,8 +37,9 @@ from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
 from meshcache.memoized.batches import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.memoized.function import memoized
 from meshcache.memoized.handles import (
+    AsyncIgnoringMemoized,
     AsyncMemoized,
-    IgnoringFunction,
+    IgnoringMemoized,
     IgnoringOptions,
     Memoized,
 )
@@ -126,9 +127,9 @@ class IgnoringMemoizer(Protocol):
     @overload
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]], /
-    ) -> IgnoringFunction[P, R, Coroutine[Any, Any, R]]: ...
+    ) -> AsyncIgnoringMemoized[P, R]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> IgnoringFunction[P, R, R]: ...
+    def __call__(self, function: Callable[P, R], /) -> IgnoringMemoized[P, R]: ...
 
 
 class ManyMemoizer(Protocol):

@@ -109,7 +109,7 @@ def queried(session: object, user_id: int) -> User:
     raise NotImplementedError
 
 
-@users.memoize(ttl=60, key=lambda user_id: user_id)
+@users.memoize(ttl=60, key=str)
 def ignores_none(user_id: int) -> User:
     raise NotImplementedError
 
