@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pickle
 import random
+import socket
+import threading
 
 import pytest
 
@@ -149,15 +151,26 @@ def test_the_calls_of_a_subclass_work_and_are_unsafe(describe, stage):
     assert "dec (1), get_dict (1)" in " ".join(run(site, "report", fails=True).split())
 
 
-def test_a_write_in_mesh_first_does_not_retry_a_silent_redis(describe, server, waits):
+def test_a_write_in_mesh_first_does_not_retry_a_redis_that_is_down(
+    describe, server, monkeypatch
+):
+    callers, connect = [], socket.socket.connect
     old = {"CACHE_REDIS_HOST": "127.0.0.1", "CACHE_REDIS_PORT": server.port}
-    old["CACHE_OPTIONS"] = {"socket_timeout": 0.1}
     site = Site(describe("mesh-first") | {"CACHE_REDIS": old})
 
-    with server.pause():
-        assert site.backend.set("a", 1)
+    def count_attempt(*arguments):
+        callers.append(threading.current_thread())
+        connect(*arguments)
 
-    assert 1 == len(waits)
+    site.backend.set("a", 1)
+    monkeypatch.setattr(socket.socket, "connect", count_attempt)
+    server.kill()
+    try:
+        assert site.backend.set("a", 2)
+    finally:
+        server.start()
+
+    assert 1 == callers.count(threading.current_thread())
 
 
 def test_sync_leaves_a_longer_prefix_alone_and_refuses_unclear_ones(describe):
