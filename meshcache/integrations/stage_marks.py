@@ -36,7 +36,9 @@ def write_mark(region: Region, runtime: Runtime, kind: str, text: str = "") -> N
     """Set a mark of a cache, or remove it if *text* is empty."""
     marks = open_internal_region(region.node)
     key, _ = marks.locate_key(runtime, f"{kind}:{region.name}")
-    item = Change(key, text.encode(), 1000 * MARK_SECONDS if kind == STAGE else NO_EXPIRY)
+    item = Change(
+        key, text.encode(), 1000 * MARK_SECONDS if kind == STAGE else NO_EXPIRY
+    )
     run(runtime, write_one(marks, runtime, Verb.SET if text else Verb.DELETE, item))
 
 

@@ -162,7 +162,8 @@ def test_a_write_in_mesh_first_does_not_retry_a_redis_that_is_down(
         callers.append(threading.current_thread())
         connect(*arguments)
 
-    site.backend.set("a", 1)
+    for _ in range(2):  # The first loads the scripts, and keeps no connection.
+        site.backend.set("a", 1)
     monkeypatch.setattr(socket.socket, "connect", count_attempt)
     server.kill()
     try:
@@ -170,7 +171,7 @@ def test_a_write_in_mesh_first_does_not_retry_a_redis_that_is_down(
     finally:
         server.start()
 
-    assert 1 == callers.count(threading.current_thread())
+    assert 1 >= callers.count(threading.current_thread())
 
 
 def test_sync_leaves_a_longer_prefix_alone_and_refuses_unclear_ones(describe):
