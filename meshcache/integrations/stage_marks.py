@@ -24,7 +24,7 @@ __all__: list[str] = []
 STAGE: Final = "stage"
 ALONE: Final = "alone"
 MARK_SECONDS: Final = 20
-"""How long the mark `STAGE` lasts. `ALONE` lasts until the next sync."""
+_MARK_MS: Final = 1000 * MARK_SECONDS  # Of `STAGE`. `ALONE` lasts until a sync.
 
 migrating: Final[set[str]] = set()
 """The names of the caches that are in a stage in this process."""
@@ -36,9 +36,7 @@ def write_mark(region: Region, runtime: Runtime, kind: str, text: str = "") -> N
     """Set a mark of a cache, or remove it if *text* is empty."""
     marks = open_internal_region(region.node)
     key, _ = marks.locate_key(runtime, f"{kind}:{region.name}")
-    item = Change(
-        key, text.encode(), 1000 * MARK_SECONDS if kind == STAGE else NO_EXPIRY
-    )
+    item = Change(key, text.encode(), _MARK_MS if kind == STAGE else NO_EXPIRY)
     run(runtime, write_one(marks, runtime, Verb.SET if text else Verb.DELETE, item))
 
 
