@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshcache import native
 from meshcache.config import Config
 from meshcache.host.locks import SUPPORTED
 from meshcache.logs import Logger
 from meshcache.model import ProcessKind
-from meshcache.runtime.cluster import ClusterRunner
 from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.runtime import EventCallback, Runner, StoreChanged
+from meshcache.runtime.servers import has_sub_interpreters
+from meshcache.transport.certificates import derive_identity
+
+if TYPE_CHECKING:
+    from meshcache.runtime.cluster import ClusterRunner
 
 _PROCESS_LOCAL: Final = (
     "This platform has no POSIX shared memory, so meshcache caches within this process "
@@ -26,8 +31,35 @@ _EXTENSION_MISSING: Final = (
     "slower. Reinstall it with a C compiler and the Python headers, or set "
     "MESHCACHE_NATIVE=no to accept this."
 )
+_OTHER_INTERPRETER: Final = (
+    "meshcache can run a node in only one Python interpreter of a process, and another "
+    "has already loaded pyzmq. With mod_wsgi, give each site its own WSGIDaemonProcess "
+    "and set application-group=%{GLOBAL} on its WSGIScriptAlias. With uWSGI, set "
+    "single-interpreter = true."
+)
 
 _log = Logger("meshcache.node")
+
+
+def _import_cluster_runner() -> type[ClusterRunner]:
+    """Import the modules that need pyzmq, which only one interpreter can load."""
+    try:
+        from meshcache.runtime.cluster import ClusterRunner  # noqa: PLC0415
+    except ImportError as error:
+        if "interpreter" in str(error):
+            raise ImportError(_OTHER_INTERPRETER) from error
+        raise
+    return ClusterRunner
+
+
+# Import pyzmq and `cryptography` now, while their files can be read. But each serves
+# only one interpreter, so a site that starts no node must leave them to one that does.
+# A failure, as in FIPS mode, concerns only a node that needs them, and meets it again.
+if not has_sub_interpreters():
+    with suppress(ImportError):
+        _import_cluster_runner()
+    with suppress(Exception):
+        derive_identity(bytes(32))
 
 
 def create_runner(
@@ -48,8 +80,9 @@ def create_runner(
         return LocalRunner(config, on_event)
     if describe_extension() == _EXTENSION_MISSING:
         _warn_once(_EXTENSION_MISSING)
+    runner = _import_cluster_runner()(config, on_event, kind)
     native.adopt_forks()
-    return ClusterRunner(config, on_event, kind).start(is_passive=is_passive)
+    return runner.start(is_passive=is_passive)
 
 
 def describe_extension() -> str | None:

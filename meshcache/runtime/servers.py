@@ -157,6 +157,12 @@ def is_mod_wsgi() -> bool:
     return hasattr(sys.modules.get("mod_wsgi"), "process_group")
 
 
+def has_sub_interpreters() -> bool:
+    """Return whether the server may run other sites in this process's interpreters."""
+    options = getattr(sys.modules.get("uwsgi"), "opt", ())
+    return is_mod_wsgi() or ("mount" in options and "single-interpreter" not in options)
+
+
 def _find_uwsgi_worker() -> int | None:
     """Return the number of this uWSGI worker, 0 in the master, and None elsewhere."""
     read = getattr(sys.modules.get("uwsgi"), "worker_id", None)

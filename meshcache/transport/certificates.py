@@ -13,7 +13,6 @@ and memory. A test compares it with what that module builds.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from hashlib import sha512
 from typing import Any, Final, NamedTuple
 
@@ -77,9 +76,3 @@ def _export_key(key: Any) -> bytes:
 
     raw = serialization.Encoding.Raw, serialization.PublicFormat.Raw
     return bytes(key.public_bytes(*raw))
-
-
-# Import `cryptography` and its backend now. A failure, as in FIPS mode or in a second
-# sub-interpreter, concerns only a node with a secret, which meets it again.
-with suppress(Exception):
-    derive_identity(bytes(32))
