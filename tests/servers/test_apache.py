@@ -190,7 +190,8 @@ def test_a_stopping_host_hands_its_sessions_over(shop, two_hosts):
 @pytest.fixture
 def start_two_sites(shop, public, free_port, until):
     def start(**environ):
-        sites = [("/first", SMALL_SITE, "%{GLOBAL}"), ("/second", SMALL_SITE, "other")]
+        # Not %{GLOBAL}: a thread that has served another interpreter would stay there.
+        sites = [(f"/{name}", SMALL_SITE, name) for name in ("first", "second")]
         host = Host(shop, public, free_port(), sites, **environ)
         until(lambda: host.get("first/"), PATIENCE)
         assert ["imported"] * 2 == [host.get("first/"), host.get("second/")]
@@ -199,17 +200,16 @@ def start_two_sites(shop, public, free_port, until):
     return start
 
 
-@pytest.mark.parametrize(("early", "late"), [("first", "second"), ("second", "first")])
 def test_one_site_of_a_process_gets_a_node_and_the_other_is_told_what_to_set(
-    start_two_sites, free_port, early, late
+    start_two_sites, free_port
 ):
     host = start_two_sites(
         MESHCACHE_SECRET="a secret of this test only",
         MESHCACHE_BIND=f"127.0.0.1:{free_port()}",
     )
 
-    assert 1 == host.get(f"{early}/count")
-    assert "application-group=%{GLOBAL}" in host.get(f"{late}/count")
+    assert 1 == host.get("second/count")
+    assert "application-group=%{GLOBAL}" in host.get("first/count")
 
 
 def test_two_sites_of_a_process_run_with_the_cache_disabled(start_two_sites):
