@@ -295,8 +295,11 @@ class ClusterRunner(Runner):
         return is_thorough and any(map(has_cap, runtime.store.headers))
 
     def _supersede_stores(self) -> None:
-        """Remove the stores of other secrets, unless this script has only read."""
-        serves = self._kind is not ProcessKind.SCRIPT
+        """Remove the stores of other secrets, unless this script has only read.
+
+        A worker counts as a script while it may still lack the application's secret.
+        """
+        serves = self._kind is not ProcessKind.SCRIPT and not watcher.is_guessing
         if self._handle.path and (serves or self._has_written()):
             remove_stores_of_other_secrets(self._config.cluster, self._handle.path)
 

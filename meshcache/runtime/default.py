@@ -80,6 +80,7 @@ class _Default:
                     made = early
                 elif early is not None:
                     early.stop()
+                watcher.is_guessing = False
                 self.node = made
                 for loader in self.loaders.values():
                     made.register(loader)
@@ -162,6 +163,7 @@ def _start_unasked() -> None:
         if not _default.was_created:
             found = _default.create({})
             _default.provisional = found
+            watcher.is_guessing = not found.config.seeds
             for loader in _default.loaders.values():
                 found.register(loader)
     if found is not None:

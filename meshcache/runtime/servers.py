@@ -230,9 +230,13 @@ def _is_work_horse(calls: _Stack) -> bool:
 
 @final
 class _Watcher:
-    """Says whether this process starts its node unasked, as soon as it serves."""
+    """Says whether this process starts its node unasked, as soon as it serves.
 
-    is_running = False
+    Attributes:
+        is_guessing: whether the application may yet give that node other settings.
+    """
+
+    is_running = is_guessing = False
 
     def is_worker(self, kind: ProcessKind) -> bool:
         """Return whether this process, which is of *kind*, is a server's worker."""

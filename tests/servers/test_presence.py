@@ -345,6 +345,26 @@ def test_lifespan_can_still_give_other_settings(shop, until):
     assert "nodes: True" in read_log(shop)
 
 
+def test_secret_that_is_given_late_still_finds_its_store(shop, cluster, until):
+    with Node(
+        cluster=cluster, runtime_dir=shop.place, secret=SECRET, linger=600
+    ) as node:
+        node.cache("sessions").set("visitor", "logged in")
+    (shop.at / "late.py").write_text(
+        "import asyncio, meshcache, quiet_app\n"
+        "async def asgi(scope, receive, send):\n"
+        "    while not meshcache.nodes.running():\n"
+        "        await asyncio.sleep(0.05)\n"
+        f"    cache = meshcache.start(secret={SECRET!r}).cache('sessions')\n"
+        "    print(f'visitor: {cache.get(\"visitor\")}', flush=True)\n"
+    )
+    shop.start(["uvicorn", "--port", str(shop.port), "late:asgi"])
+
+    until(lambda: "visitor:" in read_log(shop), 60)
+
+    assert "visitor: logged in" in read_log(shop)
+
+
 UNKNOWN_RELEASES = {
     "uvicorn": "import uvicorn.server; del uvicorn.server.Server.capture_signals",
     "Hypercorn": (
