@@ -16,9 +16,9 @@ from uuid import uuid4
 
 import pytest
 
-from meshcache import Cache, Node, PeerUnavailable
+from meshcache import Cache, Node, PeerUnavailable, clock
 from meshcache.engine.cluster import joining
-from meshcache.host import founding, memory, seals
+from meshcache.host import founding, memory, resize, seals
 from meshcache.host.stores import remove_idle_stores
 from meshcache.runtime.stores import open_host_store
 
@@ -478,6 +478,17 @@ def test_a_second_user_of_a_volume_is_warned(machine, caplog):
     machine.read()
 
     assert "does not share the cache" in caplog.text
+
+
+def test_a_resize_that_waits_for_the_cpu_loses_nothing(machine, monkeypatch, until):
+    machine.populate()
+    monkeypatch.setattr(founding, "_has_room", lambda *_: False)
+    waits = count()  # A second passes between any two looks at the clock.
+    monkeypatch.setattr(resize, "monotonic", lambda: clock.monotonic() + next(waits))
+    with machine.node(max_bytes="12MB") as node:
+        until(lambda: node.stats()["store"]["max_bytes"] == 12_000_000)
+
+    assert (SESSIONS, []) == (machine.read(), machine.take_warnings())
 
 
 def test_a_reload_that_has_no_time_to_resize_counts_its_losses(
