@@ -368,13 +368,21 @@ class _BatchLoad:
                     if key.old is not None and not self.read:
                         lease.replaces = key.old.got.version
         if leased:
-            yield from self._load(leased, leases)
-            stored = (key for key in leased if self.found.get(key.key) is not key.old)
-            replaced = [key.op.key for key in stored if key.old]
-            yield from back_up_entries(region, runtime, replaced)
+            yield from self._load(leased, {**leases})
+            replaced = (k for k in leased if self._has_replaced(k, leases[k.key]))
+            yield from back_up_entries(region, runtime, [k.op.key for k in replaced])
         if undecodable:
             others += yield from self._load_chunk(runtime, undecodable)
         return others
+
+    def _has_replaced(self, key: _Key, load: PendingLoad) -> bool:
+        """Return whether a key's owner has taken a value in place of an old one."""
+        granted = load.granted
+        is_new = key.old is not None and self.found.get(key.key) is not key.old
+        has_owner = (
+            granted.lease is not None and granted.store not in load.claims.silent
+        )
+        return is_new and has_owner
 
     def _acquire_all(
         self, runtime: Runtime, keys: list[_Key], held: Granted | None
@@ -467,11 +475,10 @@ class _BatchLoad:
 
     def _fall_back(self, keys: list[_Key], leases: dict[Any, PendingLoad]) -> bool:
         """Use stale values after a failed load; False if a key has none."""
-        for key in keys:
-            if key.has_fallback and key.key in leases:
-                leases[key.key].runtime.background.record_failure(key.op.key)
         if not self.read or not all(key.has_fallback for key in keys):
             return False
+        for lease in leases.values():
+            lease.runtime.background.record_failure(lease.op.key)
         self.region.counters.raised()
         self.found = {key.key: key.old for key in keys if key.old} | self.found
         return True

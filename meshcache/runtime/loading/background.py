@@ -11,13 +11,14 @@ the key backs off, so that a failing loader is not called on every read.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from threading import Lock
-from typing import TYPE_CHECKING, Any, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     import asyncio
     from queue import SimpleQueue
 
+
+MAX_BACKOFFS: Final = 20_000
+"""The most keys that back off at once. One failed batch can add thousands."""
 
 _log = Logger("meshcache.refresh")
 
@@ -98,7 +102,7 @@ class Background:
         self._loops = loops
         self._lock = Lock()
         self._in_flight: dict[bytes, Future[object]] = {}
-        self._backoffs: dict[bytes, float] = {}
+        self._backoffs: OrderedDict[bytes, float] = OrderedDict()
         self._jobs: SimpleQueue[Job | None] = new_queue()
         # A loop keeps only weak references to its tasks.
         self._tasks: set[asyncio.Task[object]] = set()
@@ -200,9 +204,13 @@ class Background:
         return False
 
     def _start_backoff(self, key: bytes) -> None:
-        if len(self._backoffs) >= self._most:
-            self._backoffs.clear()
-        self._backoffs[key] = monotonic() + self._pause
+        backoffs, now = self._backoffs, monotonic()
+        while backoffs and (
+            len(backoffs) >= MAX_BACKOFFS or next(iter(backoffs.values())) <= now
+        ):
+            backoffs.popitem(last=False)
+        backoffs[key] = now + self._pause
+        backoffs.move_to_end(key)
 
     def _end_refresh(self, key: bytes, error: BaseException | None) -> None:
         with self._lock:

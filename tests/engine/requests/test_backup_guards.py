@@ -50,6 +50,26 @@ def test_a_refreshed_value_is_in_the_backup_when_its_call_returns(
     assert stored["host-1"] == stored["host-2"]
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_reload_does_not_wait_for_a_silent_owner_to_name_its_backups(world, is_batch):
+    mesh = start(world, replicas=1)
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    node = mesh.node_on("host-0")
+    cache = mesh.cache(mesh.simulator.seats[node], "c", ttl=1, stale_if_error=60)
+    call(mesh, "host-0", "adelete", key)
+    mesh.do(node, lambda _seat: cache.aget_or_load(key, lambda: "old"))
+    mesh.simulator.advance(1.5)
+    mesh.simulator.pause(mesh.node_on("host-1"), 20.0)
+    if is_batch:
+        loading = cache.aget_or_load_many([key], lambda _keys: {key: "new"})
+    else:
+        loading = cache.aget_or_load(key, lambda: "new")
+    began = mesh.simulator.now
+
+    assert ({key: "new"} if is_batch else "new") == mesh.do(node, lambda _seat: loading)
+    assert mesh.simulator.now - began < 2.5
+
+
 def test_a_write_that_a_silent_owner_has_missed_ends_the_value_in_its_backup(world):
     mesh = start(world, replicas=1, outage_timeout=0)
     key, *_ = find_keys(mesh, "host-1", "host-2")

@@ -78,6 +78,29 @@ def test_a_failed_load_is_not_repeated_during_the_pause(load, time):
     assert "new" == load(cache, lambda: "new")
 
 
+def test_a_batch_of_more_keys_than_max_refreshes_pauses_too():
+    with isolated(max_refreshes=2), time_travel() as time:
+        cache, failing = meshcache.Cache("c", ttl=10, stale_if_error=600), Failing()
+        old = cache.get_or_load_many(range(5), dict.fromkeys)
+        time.advance(20)
+
+        for _ in range(3):
+            assert old == cache.get_or_load_many(range(5), lambda _keys: failing())
+
+    assert 1 == failing.calls
+
+
+def test_a_batch_that_raises_pauses_none_of_its_keys(load, time):
+    cache = meshcache.Cache("c", ttl=10, stale_if_error=600)
+    load(cache, lambda: "old")
+    time.advance(20)
+
+    with pytest.raises(ConnectionError):
+        cache.get_or_load_many(["k", "missing"], lambda _keys: Failing()())
+
+    assert "new" == load(cache, lambda: "new")
+
+
 def test_a_failed_refresh_of_a_key_pauses_every_batch_that_has_it(time, until):
     cache, asked = meshcache.Cache("c", ttl=10, stale=600), []
     cache.get_or_load("k", lambda: "old")

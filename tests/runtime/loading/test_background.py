@@ -199,13 +199,13 @@ def test_cancellation_does_not_start_a_backoff(make):
     assert 1 == ended(background.start(b"k", lambda: 1))
 
 
-def test_backoff_table_is_bounded(make):
-    """With as many failures as there may be loads, all are tried again."""
-    background = make(max_refreshes=2)
+def test_a_full_backoff_table_forgets_its_oldest_key(make, monkeypatch):
+    monkeypatch.setattr("meshcache.runtime.loading.background.MAX_BACKOFFS", 2)
+    background = make()
     for key in (b"a", b"b", b"c"):
         background.record_failure(key)
 
-    assert [False, False, True] == [
+    assert [False, True, True] == [
         background.is_backing_off(key) for key in (b"a", b"b", b"c")
     ]
 
