@@ -12,55 +12,54 @@ validation:
   anchors: warn
 plugins:
   - search
+hooks:
+  - docs/hooks.py
+exclude_docs: |
+  *.py
+  __pycache__
 nav:
-  - index.md
+  - Overview: index.md
   - tutorial.md
-  - how-to/replace-redis.md
-  - Frameworks:
-      - how-to/django.md
-      - how-to/flask.md
-      - how-to/fastapi.md
-      - how-to/litestar.md
-      - how-to/dogpile.md
-      - how-to/workers.md
-      - how-to/serve-redis-clients.md
   - Caching:
-      - how-to/replace-lru-cache.md
-      - how-to/ttls-and-tags.md
-      - how-to/orm-invalidation.md
-      - how-to/counters-and-locks.md
-      - how-to/testing.md
-  - Operations:
-      - how-to/deploy.md
-      - how-to/memory.md
-      - how-to/run-a-server.md
-      - how-to/monitoring.md
-      - how-to/dashboard.md
-      - how-to/tracing.md
-      - how-to/troubleshooting.md
+      - guides/functions.md
+      - guides/invalidation.md
+      - guides/keys.md
+      - guides/orm.md
+      - guides/testing.md
+  - Frameworks:
+      - guides/django.md
+      - guides/fastapi.md
+      - guides/frameworks.md
+  - Coming from Redis:
+      - guides/replace-redis.md
+      - guides/redis-clients.md
+  - Running it:
+      - guides/deploy.md
+      - guides/kubernetes.md
+      - guides/memory.md
+      - guides/monitoring.md
+      - guides/troubleshooting.md
+  - What to expect:
+      - guarantees.md
+      - performance.md
+      - how-it-works.md
+      - changelog.md
   - Reference:
       - reference/api.md
-      - reference/configuration.md
+      - reference/settings.md
       - reference/cli.md
-      - reference/errors.md
       - reference/metrics.md
-      - reference/gateways.md
-      - reference/migration.md
       - reference/platforms.md
-      - reference/glossary.md
-  - Design:
-      - explanation/consistency.md
-      - explanation/recovery.md
-      - explanation/security.md
-      - explanation/performance.md
-      - explanation/memoize.md
-      - explanation/single-flight.md
-      - explanation/store.md
-      - explanation/eviction.md
-      - explanation/membership.md
-  - changelog.md
-  - For contributors:
-      - contributing.md
+  - Internals:
+      - internals/contributing.md
       - internals/architecture.md
       - internals/protocol.md
-      - reference/wire.md
+      - internals/membership.md
+      - internals/lifecycle.md
+      - internals/recovery.md
+      - internals/store.md
+      - internals/memoization.md
+      - internals/benchmarks.md
+      - internals/simulator.md
+      - internals/wire.md
+      - internals/glossary.md

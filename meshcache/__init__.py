@@ -7,7 +7,7 @@
 
     load_user(7)    # loaded once by one of all your processes, then read from memory
 
-Stable names are those listed in `__all__`; docs/reference/api.md describes them.
+docs/reference/api.md lists the stable names, and describes them.
 """
 
 from typing import Any

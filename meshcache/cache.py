@@ -729,6 +729,12 @@ class Cache:
         One caller in the cluster runs its loader, in its own context. Concurrent
         callers wait for that result.
 
+        - If the loader raises, the waiters get the same exception.
+        - If its caller dies or is cancelled, a waiter takes over.
+        - If its result cannot be stored, each waiter runs the loader for itself.
+        - If the key is written or invalidated meanwhile, the result is not stored.
+        - If the key's host is silent and has no backup, each caller loads for itself.
+
         Args:
             key: any value with a stable encoding.
             loader: a function without arguments that returns the value.
@@ -959,7 +965,7 @@ class Cache:
           module and qualified name. Lambdas and closures need one.
         - `version`: raise it when the results change although the code does not.
         - `identity`: which changes make earlier results unreachable. "auto" follows
-          [the rule](../explanation/memoize.md#code-changes). With "code", only this
+          what the function uses; see `explain_identity`. With "code", only this
           function's own code and `version` count, so results outlive deploys. With
           "release", every release starts afresh.
         - `tags`: up to 1,024 for `invalidate_tags`, or a function of the arguments

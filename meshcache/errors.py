@@ -44,7 +44,7 @@ class SerializationError(MeshCacheError, TypeError):
 
 
 class ValueTooLarge(MeshCacheError, ValueError):
-    """A key or value exceeds its size limit. Nothing was stored."""
+    """A key, a value or a counter's step exceeds its limit. Nothing was stored."""
 
 
 class NotANumber(MeshCacheError, TypeError):

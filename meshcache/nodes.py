@@ -136,7 +136,7 @@ class Node(Lifecycle):
     Use it as a context manager, or call `start` and `stop`.
 
     Args:
-        **settings: see docs/reference/configuration.md. Other settings come from
+        **settings: see docs/reference/settings.md. Other settings come from
             the environment (`MESHCACHE_<NAME>`), the preset, or the default.
 
     Raises:
@@ -415,7 +415,7 @@ def start(**settings: Unpack[Keywords]) -> Node:
     A forked child starts its own node at first use, or by calling this function.
 
     Args:
-        **settings: see the configuration reference.
+        **settings: see docs/reference/settings.md.
 
     Raises:
         ConfigError: a setting is invalid, or differs from that of the running node.

@@ -32,7 +32,10 @@ _keys_shown = False
 def show_keys(enabled: bool = True) -> None:  # noqa: FBT001, FBT002 - a switch
     """Show keys and tags in this process's logs, error messages and traces.
 
-    By default they appear as a keyed hash, because a key can be a credential.
+    By default they appear as a keyed hash, because a key can be a credential. The hash
+    depends on the cluster's secret, so with `insecure=True` a reader can test guesses.
+    The text of your own exceptions is logged unchanged, and Sentry's local variables
+    and its own Django spans can send keys regardless.
     """
     global _keys_shown  # noqa: PLW0603 - process-wide, as logging is
     _keys_shown = enabled

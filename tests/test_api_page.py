@@ -1,6 +1,6 @@
 """The API reference shows the docstrings of the public names.
 
-In the page, the text between `<!-- api: NAME -->` and `<!-- end -->` is generated. Run
+In its pages, the text between `<!-- api: NAME -->` and `<!-- end -->` is generated. Run
 `python -m tests.test_api_page` to bring it up to date.
 """
 
@@ -18,9 +18,11 @@ from typing import Any, get_origin
 import pytest
 
 import meshcache
+import meshcache.testing
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 
-PAGE = Path(__file__).parents[1] / "docs" / "reference" / "api.md"
+DOCS = Path(__file__).parents[1] / "docs"
+PAGES = DOCS / "reference/api.md", DOCS / "internals/simulator.md"
 BLOCK = re.compile(r"<!-- api: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 SECTION = re.compile(
     r"^(Args|Attributes|Raises|Returns|Yields):\n((?: .*\n?)+)", re.MULTILINE
@@ -33,8 +35,36 @@ INTERNAL = {
 }
 """Methods that only meshcache calls. They keep working, because they were released."""
 
-CONSTRUCTED = {"Cache", "Node", "Simulator"}
+CONSTRUCTED = {
+    *("Cache", "Node", "Simulator", "ResponseCache", "Dashboard", "MeshCacheCollector"),
+}
 """The classes whose constructor an application calls."""
+
+ADAPTERS = {
+    "meshcache.integrations.asgi": ["ResponseCache", "cached", "lifespan"],
+    "meshcache.integrations.cachelib": ["MeshCache"],
+    "meshcache.integrations.django": ["MeshCache", "MigratingCache", "depends_on"],
+    "meshcache.integrations.dogpile": ["MeshCache"],
+    "meshcache.integrations.flask": ["MigratingCache"],
+    "meshcache.integrations.limits": ["AsyncMeshStorage", "MeshStorage"],
+    "meshcache.integrations.litestar": ["MeshCache"],
+    "meshcache.integrations.sqlalchemy": ["depends_on"],
+    "meshcache.exporters.opentelemetry": ["observe", "trace"],
+    "meshcache.exporters.prometheus": ["MeshCacheCollector"],
+    "meshcache.exporters.sentry": ["trace"],
+    "meshcache.dashboard.asgi": ["Dashboard"],
+    "meshcache.testing.plugin": ["meshcache_node", "meshcache_time"],
+}
+"""Stable names for other libraries, whose methods those libraries document.
+
+Users rely on each of them, whether or not a guide still shows it. Never remove one.
+"""
+
+STABLE = {
+    "meshcache": meshcache.__all__,
+    "meshcache.testing": meshcache.testing.__all__,
+    **ADAPTERS,
+}
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -87,9 +117,10 @@ def format_call(name: str, node: Definition | None) -> str:
 def describe(path: str) -> Iterator[str]:
     """Yield the paragraphs about a function, or about a class and its members."""
     thing = resolve_name(path)
-    thing, name = get_origin(thing) or thing, path.rpartition(".")[2]
+    thing, (module, _, name) = get_origin(thing) or thing, path.rpartition(".")
     node = find_definition(thing)
-    yield f"### {name}"
+    is_ambiguous = sum(name in names for names in ADAPTERS.values()) > 1
+    yield f"### {'.'.join(path.split('.')[-2:]) if is_ambiguous else name}"
     if not isinstance(node, ast.ClassDef):
         yield from (format_call(path, node), format_docstring(node))
         return
@@ -101,33 +132,79 @@ def describe(path: str) -> Iterator[str]:
     fields = getattr(thing, "_fields", None) or getattr(thing, "__members__", None)
     if fields and "Attributes:" not in text:
         yield f"It has {', '.join(f'`{field}`' for field in fields)}."
+    if module in ADAPTERS:
+        return
     for member, found in members.items():
-        if member[0] != "_" and not {member, f"{name}.{member}"} & INTERNAL:
-            yield from (f"#### {format_call(member, found)}", format_docstring(found))
+        text = format_docstring(found)
+        is_twin = member[0] == "a" and member[1:] in members and "\n" not in text
+        is_internal = member[0] == "_" or {member, f"{name}.{member}"} & INTERNAL
+        if not is_twin and not is_internal:
+            yield from (f"#### {format_call(member, found)}", text)
 
 
-def render_page() -> str:
+def tabulate_errors() -> Iterator[str]:
+    yield "| error | is also a | meaning |\n|---|---|---|"
+    for name in meshcache.__all__:
+        error = getattr(meshcache, name)
+        if isinstance(error, type) and Exception in error.__mro__[2:]:
+            bases = [b for b in error.__bases__ if b is not meshcache.MeshCacheError]
+            listed = ", ".join(f"`{base.__name__}`" for base in bases)
+            meaning = " ".join(error.__doc__.partition("\n\n")[0].split())
+            yield f"| `{name}` | {listed} | {meaning} |"
+
+
+def tabulate_stable_names() -> Iterator[str]:
+    yield "| module | names |\n|---|---|"
+    for module, names in STABLE.items():
+        yield f"| `{module}` | {', '.join(f'`{name}`' for name in names)} |"
+
+
+def render_page(page: Path) -> str:
+    tables = {"errors": tabulate_errors, "stable-names": tabulate_stable_names}
+
     def render_block(match: re.Match[str]) -> str:
-        parts = f"<!-- api: {match[1]} -->", *describe(match[1]), "<!-- end -->"
+        name = match[1]
+        body = ["\n".join(tables[name]())] if name in tables else describe(name)
+        parts = f"<!-- api: {name} -->", *body, "<!-- end -->"
         return "\n\n".join(filter(None, parts))
 
-    return BLOCK.sub(render_block, PAGE.read_text(encoding="utf-8"))
+    return BLOCK.sub(render_block, page.read_text(encoding="utf-8"))
 
 
 @pytest.mark.slow
-def test_the_page_is_up_to_date():
-    assert PAGE.read_text(encoding="utf-8") == render_page(), (
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_the_page_is_up_to_date(page):
+    assert page.read_text(encoding="utf-8") == render_page(page), (
         "run: python -m tests.test_api_page"
     )
 
 
-def test_every_public_name_is_on_the_page_or_among_the_errors():
-    pages = PAGE, PAGE.with_name("errors.md")
-    text = "".join(page.read_text(encoding="utf-8") for page in pages)
+@pytest.mark.slow
+def test_every_stable_name_exists():
+    for module, names in STABLE.items():
+        assert [] == [name for name in names if not hasattr(resolve_name(module), name)]
+
+
+def test_every_public_name_is_described():
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    text = re.sub(r"(?s)<!-- api: stable-names -->.*?<!-- end -->", "", text)
     named = set(re.findall(r"`(?:meshcache\.)?(\w+)", text))
 
     assert set() == set(meshcache.__all__) - named
 
 
+def test_the_guides_use_only_stable_names():
+    pages = [DOCS / "tutorial.md", *(DOCS / "guides").glob("*.md")]
+    text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
+    used = set(re.findall(r'"(meshcache\.[\w.]+)\.(\w+)"', text))
+    used |= {("meshcache", name) for name in re.findall(r"meshcache\.(\w+)\(", text)}
+    for module, names in re.findall(r"from (meshcache\S*) import (.+)", text):
+        used |= {(module, name.split()[0]) for name in names.split(",")}
+
+    assert ("meshcache.integrations.django", "MigratingCache") in used
+    assert set() == {(m, name) for m, name in used if name not in STABLE.get(m, ())}
+
+
 if __name__ == "__main__":
-    PAGE.write_text(render_page(), encoding="utf-8")
+    for each in PAGES:
+        each.write_text(render_page(each), encoding="utf-8")

@@ -66,6 +66,22 @@ def test_help_names_every_command(meshcache):
         assert f"\n  {command} " in result.output
 
 
+def test_metrics_explains_every_number_of_a_running_node(meshcache, solo):
+    lines = meshcache("metrics").output.splitlines()
+    stats = solo.stats()
+    del stats["caches"], stats["calls"]  # Their keys are names and buckets.
+    numbers = {name for name, value in stats.items() if type(value) is int} | {
+        f"{name}.{key}"
+        for name, section in stats.items()
+        if isinstance(section, dict)
+        for key, value in section.items()
+        if not isinstance(value, dict)
+    }
+
+    assert "engine.pauses" in numbers
+    assert set() == numbers - {line.partition(" (")[0] for line in lines}
+
+
 @pytest.mark.parametrize("command", JOINING)
 def test_help_names_the_options_that_find_a_cluster(meshcache, command):
     result = meshcache(command, "-h")

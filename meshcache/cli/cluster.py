@@ -1,4 +1,4 @@
-"""Commands that describe the cluster: status and caches."""
+"""Commands that describe the cluster: status, caches and metrics."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ from meshcache.runtime.metrics.figures import (
     shorten_name,
 )
 from meshcache.runtime.metrics.replication import describe_progress, read_progress
+from meshcache.runtime.metrics.sections import DEPRECATED_STATS, SECTIONS
 
 _HOST_COLUMNS: Final = (
     *("host", "zone", "address", "state", "role", "workers", "partitions", "share"),
@@ -61,7 +62,15 @@ _WORKER_COLUMNS: Final = (
     "--workers", is_flag=True, help="Show a row for each process instead of each host."
 )
 def status(*, as_json: bool, slow: bool, workers: bool, **options: Any) -> None:
-    """Show the hosts of the cluster and their shares of the keys."""
+    """Show the hosts of the cluster and their shares of the keys.
+
+    A host that has given up its keys, because it kept failing, has the role observer.
+
+    The JSON has `cluster`; `table`, a digest that is equal where hosts agree;
+    `members`, with a record for each process; `slowdowns`, `broken_links` and
+    `withdrawn`, which describe hosts with a problem; and `unprotected_share`, the share
+    of the keys that lack a complete backup, or null without backups.
+    """
     with open_observer(**options, is_patient=slow) as observer:
         name, table = observer.config.cluster, observer.table()
         others = [m for m in observer.members() if m.node_id != observer.me.node_id]
@@ -243,4 +252,19 @@ def caches(*, as_json: bool, sort: str, **options: Any) -> None:
         click.echo(f"Fix: {REMEDIES['identity']}")
 
 
-COMMANDS: Final = status, caches
+@click.command()
+def metrics() -> None:
+    """List all metrics, with their kinds and meanings."""
+    for name, section in ({"caches": CacheFigures} | SECTIONS).items():
+        for metric in section.metrics():
+            key = f"{name}.{metric.name}".lstrip(".")
+            kind = f"{metric.kind}, {metric.unit}" if metric.unit else metric.kind
+            click.echo(f"{key} ({kind}): {metric.meaning}")
+    for name, keys in DEPRECATED_STATS.items():
+        for key, sources in keys.items():
+            click.echo(
+                f"{name}.{key} (deprecated): {' + '.join(sources) or 'always 0'}"
+            )
+
+
+COMMANDS: Final = status, caches, metrics

@@ -54,7 +54,11 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     limits, the compiled extension, and whether a host keeps others waiting or has given
     up its partitions. Connections are tested from this machine, so run it where the
     application runs. It also says whether the entries would fit without the largest
-    host.
+    host, which does not change the exit status, because many caches are meant to fill.
+
+    The JSON has `ok`; `hosts`; `problems`, each with its `check`, `message` and
+    `remedy`; and `fits_without_largest_host`, which is null for a single host, or if a
+    host has not reported its room.
     """
     settings = extend_timeout(drop_unset(**settings))
     data_port = Config.load(os.environ, **settings).data_port

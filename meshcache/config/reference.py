@@ -1,35 +1,49 @@
-"""The generator of the configuration reference page."""
+"""The generator of the reference page of the settings."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
-from inspect import cleandoc
+from inspect import get_annotations
 from typing import Final
 
-from meshcache.config.capacity import Capacity
 from meshcache.config.config import PRESETS, Config, default
 from meshcache.config.deprecated import Deprecated
 from meshcache.config.gateways import Gateways
-from meshcache.config.membership import Membership
-from meshcache.config.protocol import Transport
 from meshcache.config.setting import Setting
 
-_ESSENTIALS: Final = (
-    *("cluster", "max_bytes", "linger"),
-    *("seeds", "secret", "bind", "advertise", "replicas", "observer", "outage_timeout"),
-)
+_TOPICS: Final = {
+    "Every deployment": (
+        *("cluster", "max_bytes", "linger", "runtime_dir", "arena_dir", "observer"),
+    ),
+    "Several hosts": (
+        *("seeds", "secret", "secret_file", "accepted_secrets", "bind", "data_port"),
+        *("advertise", "advertise_data_port", "outage_timeout", "request_timeout"),
+    ),
+    "Backups": ("replicas", "zone", "witness_timeout"),
+    "Values and functions": (
+        *("max_value_bytes", "near_bytes", "load_timeout", "release", "per_worker"),
+        "strict",
+    ),
+    "Redis and Memcached clients": tuple(get_annotations(Gateways)),
+}
+"""The settings that applications use. All others are listed as advanced."""
 
 _INTRODUCTION: Final = """\
-# Configuration
+# Settings
 
-<!-- Made by `python -m meshcache.config > docs/reference/configuration.md`. -->
+<!-- Made by `python -m meshcache.config > docs/reference/settings.md`. -->
 
-Each setting is a keyword of `meshcache.start()` and `meshcache.Node()`, and an
-environment variable: `MESHCACHE_` and its name in capitals, as in
-`MESHCACHE_MAX_BYTES=256MB`. The keyword wins over the variable, the variable over the
-preset, the preset over the default. An invalid value or combination, or an unknown
-keyword, raises `ConfigError`, and nothing is started.
+```sh
+MESHCACHE_CLUSTER=shop-production
+MESHCACHE_MAX_BYTES=256MB
+```
+
+Each setting is an environment variable, with `MESHCACHE_` before its name in capitals.
+It is also a keyword of `meshcache.start()` and `meshcache.Node()`. The keyword wins
+over the variable, and the variable over the [preset](#presets).
+An invalid value or an unknown keyword raises `ConfigError`, and nothing is started.
+Options such as `ttl` belong to a `Cache` instead.
 """
 _SYNTAX: Final = """\
 ## Writing values
@@ -69,46 +83,41 @@ def reference() -> str:
     """Return the whole page, in Markdown."""
     parts = [
         _INTRODUCTION,
-        *_render_essentials(),
-        _SYNTAX,
+        *_render_topics(),
         *_render_presets(),
+        _SYNTAX,
         *_render_advanced(),
     ]
     return "\n".join(parts)
 
 
-def _render_table(names: Iterable[str]) -> Iterator[str]:
+def _render_table(names: Iterable[str], *, has_advice: bool) -> Iterator[str]:
     yield "| setting | default | allowed | description |"
     yield "|---|---|---|---|"
     for name in names:
         setting = Setting.of(Config.__dataclass_fields__[name])
-        text = f"{setting.meaning} {setting.choose}"
+        text = f"{setting.meaning} {setting.choose}" if has_advice else setting.meaning
         yield f"| `{name}` | {default(name)} | {setting.bound} | {text} |"
     yield ""
 
 
-def _render_essentials() -> Iterator[str]:
-    yield "## Essential settings\n"
-    yield "Most applications need only these ten. The first three apply to any"
-    yield "deployment. The others are for several hosts,"
-    yield "where the [preset](#presets) `lan` sets `bind` for you.\n"
-    yield from _render_table(_ESSENTIALS)
+def _render_topics() -> Iterator[str]:
+    for title, names in _TOPICS.items():
+        yield f"## {title}\n"
+        yield from _render_table(names, has_advice=True)
 
 
 def _render_advanced() -> Iterator[str]:
+    deprecated = list(get_annotations(Deprecated))
+    listed = set(deprecated).union(*_TOPICS.values())
     yield "## Advanced settings\n"
-    yield "Most applications keep these defaults.\n"
-    listed = set(_ESSENTIALS)
-    sections = {}
-    for section in (Membership, Capacity, Transport, Gateways, Deprecated, Config):
-        sections[section] = [f for f in fields(section) if f.name not in listed]
-        listed.update(f.name for f in fields(section))
-    for section in (Config, Capacity, Membership, Transport, Gateways, Deprecated):
-        title, _, rest = cleandoc(section.__doc__ or "").partition(".\n\n")
-        yield f"### {title}\n"
-        if rest and section is not Config:
-            yield f"{rest}\n"
-        yield from _render_table(spec.name for spec in sections[section])
+    yield "Most applications keep these defaults. Give all hosts the same values for"
+    yield "probes, suspicions and gossip.\n"
+    names = (spec.name for spec in fields(Config) if spec.name not in listed)
+    yield from _render_table(sorted(names), has_advice=False)
+    yield "## Deprecated settings\n"
+    yield "These have no effect. Changing one is logged, and gives a warning.\n"
+    yield from _render_table(deprecated, has_advice=False)
 
 
 def _render_presets() -> Iterator[str]:

@@ -35,6 +35,9 @@ class Dashboard:
     It refuses all requests unless *token*, *authorize* or *public* is given. A loopback
     peer is not trusted, because a reverse proxy is one.
 
+    A worker polls the members from when the page is opened until ten minutes after the
+    last request. Each worker has its own history, and shows the whole cluster.
+
     Args:
         of: returns the node; by default this process's node.
         names: show the hottest keys instead of their hashes.

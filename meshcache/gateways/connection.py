@@ -69,8 +69,9 @@ class Clients:
             self._logged.add(name)
             _log.warning(
                 "refused a client's request: the gateway does not support %s. The "
-                "library that sent it may hide this error; check it against the "
-                "gateway reference. Repeats are counted in gateways.unsupported",
+                "library that sent it may hide this error; check it against "
+                "docs/guides/redis-clients.md. Repeats are counted in "
+                "gateways.unsupported",
                 name,
             )
 

@@ -7,7 +7,7 @@
     @cached(ttl=60)
     async def show(name: str) -> dict: ...
 
-The cache is a shared cache in the sense of RFC 9111; see docs/how-to/fastapi.md.
+The cache is a shared cache in the sense of RFC 9111; see docs/guides/fastapi.md.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def lifespan(
     """Return a lifespan that starts the default node before the first request.
 
     Args:
-        **settings: see docs/reference/configuration.md.
+        **settings: see docs/reference/settings.md.
     """
     begin = hide_locals(lambda: start(**settings))
 
@@ -69,11 +69,28 @@ def lifespan(
 class ResponseCache:
     """Middleware that answers GET requests from the cluster's memory.
 
-    It stores a 200 response if the matched route's endpoint is `cached`, or if the
-    route has no guard and sends `s-maxage` or `max-age`. It never stores one that sets
-    a cookie or is `private`, `no-store` or `no-cache`. A successful unsafe request
-    invalidates its URL, and `Cache("responses").invalidate_tags("tea")` invalidates
-    the pages whose endpoint called `meshcache.tag("tea")`.
+    It is a shared cache in the sense of RFC 9111:
+
+    - It stores a 200 response of up to 1 MiB if the route's endpoint is `cached`. The
+      response's `max-age`, `s-maxage`, `Expires` and `Age` can shorten the TTL.
+    - Without `cached`, `s-maxage` or `max-age` permits storing. Such a page is served
+      without calling the route, so this applies only to requests without credentials,
+      and routes without guards or dependencies. It cannot see the guards of other
+      frameworks than FastAPI, Starlette and Litestar, so mark those pages `private`.
+    - It never stores event streams, or responses that set a cookie, change the session,
+      have trailers or `Vary: *`, or are `private`, `no-store` or `no-cache`.
+    - Requests with `Range`, `If-Match`, a body, `no-cache` or `no-store` go to the
+      application.
+    - A successful unsafe request invalidates all variants of its URL, at the cost of
+      two small writes. A page that is invalidated while it renders is not stored.
+    - With the option `stale`, a background refresh repeats the request. A page with
+      `must-revalidate` or `s-maxage` is never served stale.
+
+    The key is the URL and the request's headers, since any unknown header could select
+    a tenant. Credentials and common browser, proxy and tracing headers are left out,
+    unless the endpoint declares them or lists them in `Vary`. If a middleware passes
+    one of those, or the client's address, to the endpoint in a context variable, say so
+    with `Vary` or `key=`. A header that keeps preventing hits is named in a warning.
 
     In a framework's middleware stack it moves itself below the other middleware, so
     that a hit cannot skip a check, whatever order they were added in.

@@ -47,6 +47,9 @@ class MeshCache(BaseCache):
     """A cachelib backend on this process's default node. Thread-safe.
 
     As in cachelib, a failed write is reported by the return value. It is also logged.
+    Unlike on Redis, a timeout below -1 stores nothing, and `clear` leaves longer
+    prefixes alone. A leftover Redis URL or database number still keeps caches apart, so
+    it must be spelled alike in every process.
 
     Args:
         name: the cache name. Backends with the same name and prefix share their data.

@@ -61,6 +61,23 @@ _MAX_SESSION_FAILURES: Final = 16
 class MeshCache(BaseCache):
     """Django's cache, on the default node of this process. Thread-safe.
 
+    It also has django-redis's locks, its methods for TTLs and patterns, `set(nx=, xx=)`
+    and `incr(ignore_key_check=)`. These details differ from the Redis backends:
+
+    - `aincr` is atomic and keeps the TTL. `touch` is true whenever the key exists.
+    - A value that cannot be pickled raises `PicklingError`, except in `get_or_set`,
+      which logs that and returns it uncached.
+    - A lock has `name`, `timeout`, `local.token`, `acquire(token=)` and `do_release`.
+    - `pexpire(key, DEFAULT_TIMEOUT)` applies `TIMEOUT` in seconds, not milliseconds.
+    - The pattern methods raise `PeerUnavailable` if a host does not answer. `keys`
+      leaves out a dead host, but `delete_pattern` reaches it when it returns.
+    - `delete_pattern` keeps running `get_or_set` calls from storing their results, if
+      their keys begin like the pattern up to its last colon before a wildcard.
+    - The end of a key over `max_key_bytes` is replaced by a hash. `keys` lists that
+      form, and `delete_pattern` deletes it if its start could match.
+    - Creating a session tries 16 keys before it raises `PeerUnavailable`. A request
+      that saves a session that was lost meanwhile gets `SessionInterrupted`.
+
     Args:
         location: `LOCATION`, the name of the cache, by default "django". Aliases with
             the same name share their data.

@@ -57,7 +57,15 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
         def price(name: str) -> float: ...
 
     It sees the writes of every process that has imported the function, and invalidates
-    after the commit. See docs/how-to/orm-invalidation.md for the limits.
+    after the commit.
+
+    A delete first reads up to 101 rows of each watched model, and then runs unchanged.
+    It invalidates all results if it has more than 100, or turns out to have removed
+    other rows than it read. On PostgreSQL, reads within a transaction take a savepoint.
+    `SET_NULL` and the `DB_*` rules of `on_delete` invalidate all results too.
+
+    It misses a row that begins to match a delete after that read, while another
+    transaction removes one that was read. Lock such rows, or leave out *arguments*.
 
     Args:
         *models: model classes or "app.Model" labels. Their proxies, parents, children

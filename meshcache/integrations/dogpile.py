@@ -46,7 +46,8 @@ class MeshCache(BytesBackend):
         arguments: `name` is the cache name (default "dogpile"); regions with the same
             name share their data. `ttl` is the seconds until a value is removed
             (default never), and should exceed the region's `expiration_time`.
-            `lock_timeout` is the seconds until the mutex expires (default 60).
+            `lock_timeout` is the seconds until the mutex expires (default 60). If
+            the mutex's host stays unreachable, each caller creates the value itself.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:

@@ -57,6 +57,11 @@ class MigratingCache(StagedBackend, BaseCache):
     Flask-Caching creates it, with its application, its settings, `CACHE_ARGS` and
     `CACHE_OPTIONS`. The last two are those of `MeshCache`.
 
+    It behaves like Django's, with the settings `CACHE_STAGE`, `CACHE_REDIS`,
+    `CACHE_SAMPLE` and `CACHE_KEYS`. The last matches what follows the prefix, and is
+    needed if there is none. If `CACHE_KEY_PREFIX` is a function, pass each of its
+    results to the commands as `--prefix`.
+
     Raises:
         ConfigError: a setting is missing or invalid.
     """

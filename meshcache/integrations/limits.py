@@ -214,7 +214,14 @@ class MeshStorage(
 
     Its options are `key_prefix`, and the `node`, `reserve` and `outage_timeout` of
     `Cache`. A hit raises `PeerUnavailable` if the host that owns its limit has been
-    silent for that timeout, which is a quarter of a second by default.
+    silent for that timeout, which is a quarter of a second by default. That is short
+    because slowapi waits on the event loop; with threads, you can pass a longer one.
+    The first hit waits for `request_timeout` to find out that the host is silent.
+
+    The counts are in the cache "limits", or "limits:NAME". A fixed window costs one
+    `incr`. The other strategies use the hosts' wall clocks, and cost a read and a
+    conditional write, which concurrent hits repeat for up to 10 s. With a moving window
+    of over 1,024 hits, a hit can count for up to 1/1,024 of the window longer.
     """
 
     STORAGE_SCHEME = ["meshcache"]  # noqa: RUF012 - as in `limits`

@@ -74,8 +74,17 @@ def depends_on(
         def price(name: str) -> float: ...
 
     It sees the writes of sessions and connections, sync and async, in every process
-    that has imported the function, and invalidates when the transaction has ended. See
-    docs/how-to/orm-invalidation.md for the limits.
+    that has imported the function, and invalidates when the transaction has ended. A
+    write in `AUTOCOMMIT`, or through a `ForeignKey` with `ondelete` or `onupdate`,
+    invalidates all results. No load is stored while its session has changes.
+
+    `await session.commit()` returns when the results are invalidated, and does not
+    block the event loop meanwhile. A cancelled commit still invalidates, and waits up
+    to 2 s for the database's answer so that the invalidation follows the commit.
+
+    It does not see a commit that the driver makes by itself, as `sqlite3` does for a
+    transaction that starts with a savepoint or `WITH`. The invalidation then waits for
+    SQLAlchemy's own commit or rollback.
 
     Args:
         *models: mapped classes, their bases, or tables. Subclasses and many-to-many

@@ -104,7 +104,17 @@ class _Handles(Protocol[P, R_co, C_co]):
         """Invalidate all results of this function; see `invalidate_all`."""
 
     def explain_identity(self) -> Identity:
-        """Return what must be equal for another process to share the results."""
+        """Return what must be equal for another process to share the results.
+
+        The function's code always counts. So do the plain functions, constants,
+        settings and libraries that it uses, and the configuration files that it names.
+        If it uses anything else, such as a class of your project or an object, the
+        whole release counts: the project's files, or else the setting `release`, and
+        all installed packages.
+
+        Python's minor version and the function's folder count too, so pass `name=` if
+        each release has its own folder. Templates and other data never count.
+        """
 
     def cache_info(self) -> CacheInfo:
         """Return hits, misses and sizes, as `functools.lru_cache` does."""

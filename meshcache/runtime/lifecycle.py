@@ -338,7 +338,7 @@ class Lifecycle:
         """Return this process's metrics, nested by section.
 
         `caches` has the figures of each cache, and of each memoized function as
-        `cache|function`. docs/reference/metrics.md explains every key.
+        `cache|function`. The command `meshcache metrics` explains every key.
         """
         stats, counts = self._take_sample()
         runtime, publisher = self._runtime, self._publisher

@@ -9,7 +9,7 @@ Writers take a lock, which the I/O thread never does. It is reentrant, because a
 finalizer or signal handler may call the cache in the middle of a write; such a call
 stores nothing.
 
-Eviction is S3-FIFO (Yang et al., SOSP 2023, section 4), as docs/explanation/eviction.md
+Eviction is S3-FIFO (Yang et al., SOSP 2023, section 4), as docs/internals/store.md
 describes. A new entry that is heavier than the small queue's share empties that queue
 first, and is the next to be evicted.
 """

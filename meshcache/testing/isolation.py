@@ -41,7 +41,7 @@ def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
     are not affected.
 
     Args:
-        **settings: see docs/reference/configuration.md. Network and discovery settings
+        **settings: see docs/reference/settings.md. Network and discovery settings
             have no effect.
     """
     wanted: dict[str, Any] = {"cluster": f"test-{uuid4().hex[:12]}"}

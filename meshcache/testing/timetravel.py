@@ -76,6 +76,9 @@ class Time:
 def time_travel() -> Iterator[Time]:
     """Yield a clock that can be moved forward.
 
+    Its `advance(seconds)` expires entries and leases on every node of this process.
+    It does not move your own clocks, or the timeouts of requests between hosts.
+
     Entries stored after a move have future timestamps. So at the end of the block,
     running nodes are stopped if the clock was moved, and restart empty on next use.
 

@@ -3,7 +3,7 @@
     python tests/benchmarks/published.py [--traces DIR] [NAME...]
 
 Run it as root on a quiet machine. It prints each table under its command, and redraws
-the plots in `docs/explanation/`. Without `--traces`, the recorded traces are left out.
+the plots in `docs/images/`. Without `--traces`, the recorded traces are left out.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 COMMANDS = {
-    "hosts": "bench_hosts.py traffic --plot docs/explanation/write-share.svg",
+    "hosts": "bench_hosts.py traffic --plot docs/images/write-share.svg",
     "shops": "../../demos/shops/run.py --seconds 3",
     "operations": "bench_operations.py",
     "reads": "bench_reads.py",
     "remote": "bench_remote.py --lab",
     "backups": "bench_backups.py",
-    "busiest_hour": "bench_busiest_hour.py --plot docs/explanation/busiest-hour.svg",
+    "busiest_hour": "bench_busiest_hour.py --plot docs/images/busiest-hour.svg",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
     "failing_host": "bench_failing_host.py",

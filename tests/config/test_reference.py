@@ -14,12 +14,12 @@ from meshcache.config.reference import reference
 from meshcache.config.setting import Setting
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "reference" / "configuration.md"
+PAGE = ROOT / "docs" / "reference" / "settings.md"
 
 
 def test_the_page_is_up_to_date():
     assert PAGE.read_text(encoding="utf-8") == reference(), (
-        "run: python -m meshcache.config > docs/reference/configuration.md"
+        "run: python -m meshcache.config > docs/reference/settings.md"
     )
 
 

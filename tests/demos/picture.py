@@ -1,6 +1,6 @@
 """Run the demo, and print its last screen and its checks as the README's picture.
 
-python tests/demos/picture.py > docs/demo.svg
+python tests/demos/picture.py > docs/images/demo.svg
 """
 
 from __future__ import annotations

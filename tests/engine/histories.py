@@ -2,7 +2,7 @@
 
 Applications on every node change a database and then the cache, by every write of
 `tests/writes.py`. They also read and load, through their near caches, and make results
-from other results. The checker enforces docs/explanation/consistency.md:
+from other results. The checker enforces docs/guarantees.md:
 
 - No stale value. No read is older than a confirmed invalidation, also during a fault.
   The exception is a split. After recovery, that includes invalidations that raised or

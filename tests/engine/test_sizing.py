@@ -13,7 +13,7 @@ from tests.engine.calls import call, settle
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PAGE = (Path(__file__).parents[2] / "docs/how-to/memory.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/memory.md").read_text("utf-8")
 VALUE = bytes(600)
 ENTRY_BYTES = len(VALUE) + 40
 

@@ -1,4 +1,4 @@
-"""Check real processes under faults against docs/explanation/consistency.md.
+"""Check real processes under faults against docs/guarantees.md.
 
     python -m tests.fleet --seeds 1-3 --replicas 1 --faults reload,crash
     python -m tests.fleet --long --parallel 4

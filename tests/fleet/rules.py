@@ -1,4 +1,4 @@
-"""The promises of docs/explanation/consistency.md, as pure functions of a history.
+"""The promises of docs/guarantees.md, as pure functions of a history.
 
 Each `check_` function yields violations: the name of a rule, and the evidence. Each
 `is_excused_` function is one exception that the manual makes.

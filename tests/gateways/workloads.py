@@ -1,7 +1,7 @@
 """Seeded command sequences for the differential test.
 
 A workload yields (client, pipeline) pairs. Templates name argument pools as `{pool}`.
-The pools avoid the differences that are listed in docs/reference/gateways.md.
+The pools avoid the differences that the docstring of `meshcache.gateways` lists.
 """
 
 from __future__ import annotations

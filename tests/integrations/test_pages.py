@@ -1,8 +1,9 @@
 """The README, the tutorial and the framework guides work word for word, twice.
 
 A page's files are written, its servers started and its commands run in order, with
-default settings. Each command must succeed and print what the page shows. Only
-`pip install` is skipped, and ports are replaced by free ones.
+default settings. Each command must succeed and print what the page shows, where "..."
+matches anything. Only `pip install` is skipped, and ports are replaced by free ones.
+Servers are restarted after a file has changed, as the pages tell their reader to do.
 """
 
 from __future__ import annotations
@@ -17,10 +18,13 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-BLOCK = re.compile(r"^```(python|console)[^\n]*\n(.*?)^```", re.MULTILINE | re.DOTALL)
-PORT = re.compile(r"\b(8000|6379)\b")
-SERVER = re.compile(r"\b(gunicorn -|uvicorn -|redis-server|rq worker|celery -)")
+from tests.manual import DOCS, FOLLOWED, ROOT, Block, list_blocks
+
+PORTS = "6379", "7946", "7956", "8000", "8001"
+PORT = re.compile(rf"\b({'|'.join(PORTS)})\b")
+SERVER = re.compile(
+    r"\b(gunicorn -|uvicorn -|redis-server|rq worker|celery -|meshcache node)"
+)
 COMMAND_TIMEOUT = 120
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -34,7 +38,10 @@ class Shell:
         self.folder.mkdir()
         self.cwd_file = folder / "cwd"
         self.server_log = folder / "servers.log"
-        self.ports = {port: str(free_port()) for port in ("8000", "6379")}
+        # Their order stays, because `meshcache status` sorts by address.
+        self.ports = dict(
+            zip(PORTS, sorted(str(free_port()) for _ in PORTS), strict=True)
+        )
         self.env = {k: v for k, v in os.environ.items() if "MESHCACHE" not in k} | {
             "MESHCACHE_RUNTIME_DIR": str(folder),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -45,15 +52,18 @@ class Shell:
     def replace_ports(self, text: str) -> str:
         return PORT.sub(lambda match: self.ports[match[0]], text)
 
-    def write_file(self, text: str) -> None:
-        """Write a block to the file that its first line names."""
-        title = text.partition("\n")[0].removeprefix("# ")
-        name = title.removeprefix("at the end of ")
-        file, text = self.folder / name, self.replace_ports(text)
-        start = "" if name == title else file.read_text().removesuffix(text)
+    def write_file(self, block: Block) -> None:
+        file, text = self.folder / block.file, self.replace_ports(block.text)
+        file.parent.mkdir(exist_ok=True)
+        start = file.read_text().replace(text, "") if block.extends else ""
         file.write_text(start + text)
 
+    def export(self, command: str) -> None:
+        words = self.replace_ports(command).split()[1:]
+        self.env.update(word.split("=", 1) for word in words)
+
     def start_server(self, command: str) -> None:
+        command = command.removesuffix(" &")
         with self.server_log.open("ab") as log:
             server = subprocess.Popen(
                 f"exec env {self.replace_ports(command)}",
@@ -112,57 +122,98 @@ def shell(tmp_path, free_port) -> Iterator[Shell]:
 
 def follow_page(page: Path, shell: Shell, until) -> None:
     """Write a page's files, run its commands in order, and compare their output."""
-    compared = 0
-    for language, text in BLOCK.findall(page.read_text()):
-        if language == "python":
-            shell.write_file(text)
-        elif text.startswith("$ "):
-            for dialogue in text.removeprefix("$ ").split("\n$ "):
-                command, _, output = dialogue.partition("\n")
-                assert output.strip() == shell.run(command), command
+    servers, is_outdated, compared = [], False, 0
+    for block in list_blocks(page):
+        if block.file:
+            shell.write_file(block)
+            is_outdated |= block.extends and bool(servers)
+        elif block.text.startswith("$ "):
+            if is_outdated and "curl" in block.text:
+                shell.stop_servers()
+                run_commands(servers, shell, until)
+                is_outdated = False
+            for dialogue in block.text.removeprefix("$ ").split("\n$ "):
+                check_dialogue(dialogue, shell, until)
                 compared += 1
-        else:
-            for command in text.splitlines():
-                if SERVER.search(command):
-                    shell.start_server(command)
-                    until(lambda c=command: shell.is_listening(c), 60)
-                elif not command.startswith("pip install "):
-                    assert "" == shell.run(command), command
+        elif block.language == "console":
+            run_commands(block.text.splitlines(), shell, until)
+            servers += filter(SERVER.search, block.text.splitlines())
 
     assert compared
 
 
-@pytest.mark.parametrize(
-    ("page", "needs"),
-    [
-        ("tutorial", ""),
-        ("how-to/django", "django gunicorn"),
-        ("how-to/dogpile", "dogpile"),
-        pytest.param("how-to/fastapi", "fastapi uvicorn", marks=pytest.mark.release),
-        pytest.param(
-            "how-to/flask", "flask_caching gunicorn", marks=pytest.mark.release
-        ),
-        pytest.param("how-to/litestar", "litestar uvicorn", marks=pytest.mark.release),
-        ("how-to/orm-invalidation", "sqlalchemy"),
-        ("how-to/tracing", "opentelemetry.sdk"),
-        pytest.param("how-to/workers", "celery rq", marks=pytest.mark.release),
-    ],
-)
-def test_guide_commands_work_as_written_twice(page, needs, shell, until):
-    for module in needs.split():
+def run_commands(commands: list[str], shell: Shell, until) -> None:
+    for command in commands:
+        if command.startswith("export "):
+            shell.export(command)
+        elif SERVER.search(command):
+            shell.start_server(command)
+            until(lambda c=command: shell.is_listening(c), 60)
+        elif not command.startswith("pip install "):
+            assert "" == shell.run(command), command
+
+
+def check_dialogue(dialogue: str, shell: Shell, until) -> None:
+    command, _, shown = dialogue.partition("\n")
+    parts = shell.replace_ports(shown).strip().split("...")
+    expected = re.compile(".*".join(map(re.escape, parts)), re.DOTALL)
+    if command == "meshcache status":  # The reader waits for the hosts to meet.
+        until(lambda: expected.fullmatch(shell.run(command)), 60)
+    else:
+        output = shell.run(command)
+        assert expected.fullmatch(output), f"{command}\n{output}"
+
+
+@pytest.mark.parametrize("page", FOLLOWED)
+def test_guide_commands_work_as_written_twice(page, shell, until):
+    for module in FOLLOWED[page].split():
         pytest.importorskip(module)
+    folder, env = shell.folder, shell.env
     for _ in range(2):
-        follow_page(ROOT / "docs" / f"{page}.md", shell, until)
+        shell.folder, shell.env = folder, dict(env)  # A new terminal.
+        follow_page(DOCS / f"{page}.md", shell, until)
         shell.stop_servers()
 
 
 def test_the_readme_example_loads_once_in_each_of_two_runs(shell):
-    (example,) = (
-        text
-        for language, text in BLOCK.findall((ROOT / "README.md").read_text())
-        if language == "python"
-    )
+    (example,) = (b for b in list_blocks(ROOT / "README.md") if b.language == "python")
     # One hit and one miss: the second run misses too, since the first invalidated.
-    shell.write_file(f"# example.py\n{example}print(*load_user.cache_info()[:2])")
+    program = f"{example.text}print(*load_user.cache_info()[:2])"
+    (shell.folder / "example.py").write_text(program)
 
     assert ["1 1", "1 1"] == [shell.run("python example.py") for _ in range(2)]
+
+
+USE_DJANGO = """
+import django
+from django.conf import settings
+from django.core.cache import caches
+settings.configure(INSTALLED_APPS=INSTALLED_APPS, CACHES=CACHES)
+django.setup()
+print(type(caches["sessions"]).__name__, caches["sessions"].get("user"))
+caches["sessions"].set("user", "Ada")
+"""
+USE_FLASK = """
+import flask, flask_caching
+app = flask.Flask("shop")
+app.config.from_object("__main__")
+cache = flask_caching.Cache(app)
+print(cache.set("user", "Grace"), cache.get("user"))
+"""
+
+
+def test_the_settings_for_replacing_redis_work(shell, redis_port):
+    pytest.importorskip("django")
+    pytest.importorskip("flask_caching")
+    blocks = list_blocks(DOCS / "guides/replace-redis.md")
+    before, shadow, flask, after = (b.text for b in blocks if b.language == "python")
+    shell.ports["6379"] = str(redis_port)
+
+    def run(*parts: str) -> str:
+        (shell.folder / "shop.py").write_text(shell.replace_ports("".join(parts)))
+        return shell.run("python shop.py")
+
+    assert "RedisCache None" == run(before, USE_DJANGO)
+    assert "MigratingCache Ada" == run(before, shadow, USE_DJANGO)
+    assert "MeshCache None" == run(after, USE_DJANGO)
+    assert "True Grace" == run(flask, USE_FLASK)

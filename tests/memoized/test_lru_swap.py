@@ -1,6 +1,6 @@
 """What people do with a function under `functools.lru_cache`, under both decorators.
 
-And the README's program, of which one line changes: before and after print the same.
+And the guide's program, of which one line changes: before and after print the same.
 """
 
 from __future__ import annotations
@@ -326,14 +326,12 @@ def test_bound_method_can_be_memoized(decorate):
     assert "tea in Oslo less 0" == oslo("tea")
 
 
-# --- the README's program --------------------------------------------------------
+# --- the guide's program --------------------------------------------------------
 
 
 def programs():
-    """Return the README's program as it was, and with what it shows changed."""
-    (diff,) = DIFF.findall(
-        (ROOT / "docs" / "how-to" / "replace-lru-cache.md").read_text()
-    )
+    """Return the guide's program as it was, and with what it shows changed."""
+    (diff,) = DIFF.findall((ROOT / "docs" / "guides" / "functions.md").read_text())
     lines = diff.splitlines()
     changed = [line for line in lines if line[:1] in {"+", "-"}]
     before = [line[1:] for line in lines if line[:1] != "+"]

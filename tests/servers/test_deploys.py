@@ -1,7 +1,7 @@
 """Ordinary deploys keep every session.
 
 These tests use only HTTP and signals, because asking a node about its cluster changes
-what it does. The stores are as full as docs/how-to/memory.md allows.
+what it does. The stores are as full as docs/guides/memory.md allows.
 """
 
 from __future__ import annotations

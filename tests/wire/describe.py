@@ -39,7 +39,7 @@ __all__ = ["page"]
 _INTRODUCTION: Final = f"""\
 # The wire protocol
 
-<!-- Made by `python -m tests.wire.describe > docs/reference/wire.md`. -->
+<!-- Made by `python -m tests.wire.describe > docs/internals/wire.md`. -->
 
 This page describes protocol {PROTOCOL}. Nodes exchange *messages* over ZeroMQ, one in
 each single-part frame. Their docstrings in `wire/` explain the fields.
@@ -74,7 +74,7 @@ its length (4 bytes). {cleandoc(requests.__doc__ or "").partition("`messages`. "
 | the rest | its fields, in order, as one msgpack array |
 
 Two nodes communicate if their protocol ranges overlap and their labels are equal. An
-invalid frame is dropped, and [counted by reason](metrics.md#garbage).
+invalid frame is dropped, and counted by reason in the metrics of `garbage`.
 
 A node that drops a frame for `cluster` or `protocol` replies with `WrongCluster`, so
 that the sender logs the reason too. The label is empty in a reply to another cluster.

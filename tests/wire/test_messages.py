@@ -21,7 +21,7 @@ from meshcache.wire.messages import (
 from tests.wire.describe import page
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "reference" / "wire.md"
+PAGE = ROOT / "docs" / "internals" / "wire.md"
 KINDS = CONTROL | DATA | {WRONG_CLUSTER: WrongCluster}
 
 
@@ -45,7 +45,7 @@ def test_retired_kinds_are_not_reused():
 
 def test_the_page_is_up_to_date():
     assert PAGE.read_text(encoding="utf-8") == page(), (
-        "run: python -m tests.wire.describe > docs/reference/wire.md"
+        "run: python -m tests.wire.describe > docs/internals/wire.md"
     )
 
 

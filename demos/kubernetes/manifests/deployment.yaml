@@ -62,7 +62,7 @@ spec:
             periodSeconds: 2
             failureThreshold: 60
           # While another pod fails, all workers can be waiting for it. Three timeouts in
-          # a row outlast that; see "A failing host" in docs/explanation/performance.md.
+          # a row outlast that; see "A failing host" in docs/performance.md.
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2

@@ -61,12 +61,32 @@ class MigratingCache(StagedBackend, BaseCache):
     """A cache on its way between Redis and meshcache.
 
     It has the methods of the old backend. Those that meshcache lacks go to Redis, and
-    `meshcache_report` lists them.
+    `meshcache_report` lists them. So do calls with arguments that meshcache lacks, and
+    the methods that a subclass overrides, which no longer run in `mesh-first`.
+
+    In the two middle stages, a write takes a mutex for its key in Redis, writes the
+    cache that answers, and then the other. The caller gets the result and the errors of
+    the first. A miss never asks the other cache, because that could undo a logout.
+
+    - `get_or_set` is Django's own, so concurrent misses each compute the value. Async
+      methods run in a thread.
+    - With a serializer such as JSON, both caches return what Redis would, such as a
+      list for a tuple. meshcache alone returns the tuple.
+    - `delete_pattern` and `clear` scan Redis twice. `clear` uses FLUSHDB only if that
+      fails, if the cache's keys cannot be told apart, or with a `KEY_FUNCTION` and no
+      `REDIS_KEYS`.
+    - A write waits for one timeout of a silent Redis, without the client's retries.
+      Sentinel's pool and custom pools keep theirs.
+    - Locks are in Redis, and in `mesh-first` in both caches. One that is acquired there
+      and released by its token in another stage stays held until its timeout.
+    - A key over `max_key_bytes` that was created on meshcache alone is not copied back.
 
     Args:
         location: `LOCATION`, the name of the cache in meshcache.
-        params: `STAGE`; `REDIS`, the alias as it was; and optionally `SAMPLE`,
-            `REDIS_KEYS`, and the `OPTIONS` of `MeshCache`.
+        params: `STAGE`; `REDIS`, the alias as it was; and the `OPTIONS` of `MeshCache`.
+            `SAMPLE` is the share of keys that the shadow follows, by default 0.1.
+            `REDIS_KEYS` is a glob pattern for the cache's keys, which the sync asks for
+            if the key function hashes keys, adds nothing, or depends on the request.
 
     Raises:
         ConfigError: a setting is missing or invalid.

@@ -20,10 +20,16 @@ from meshcache.integrations.migration.sides import Scope, Side
 from meshcache.integrations.migration.stages import MESH, REDIS, Refused, Stage, State
 from meshcache.integrations.migration.sync import Print, Progress, Target, count_things
 
-HELP: Final = "Compare Redis with meshcache, and say whether the next step is safe."
+HELP: Final = (
+    "Compare Redis with meshcache, and say whether the next step is safe; exit with 1 "
+    "if it is not. Percentiles are rounded up by at most a fifth, and writes leave out "
+    "the two round trips for their mutex. The shadow's figures are estimates: its "
+    "thread competes for the GIL, and its sample needs less memory than all entries. "
+    "The size that the report asks for covers all entries, with one host missing."
+)
 FLAGS: Final = {
     "back": "Judge the next step back to Redis.",
-    "reset": "Start the figures again, instead of reporting them.",
+    "reset": "Start the figures again, and forget jobs that ran in another stage.",
 }
 
 _STEPS: Final = ("Redis alone", *Stage, "meshcache alone")
@@ -35,7 +41,7 @@ _MAX_NAMED: Final = 5
 _MAX_FAILURE_SHARE: Final = 0.01
 _LATELY_SECONDS: Final = 86_400
 _MB: Final = 1_000_000
-# The estimate of docs/how-to/memory.md.
+# The estimate of docs/guides/memory.md.
 _ENTRY_OVERHEAD: Final = 32
 _MIN_ENTRY_BYTES: Final = 120
 _HEADROOM: Final = 1.5

@@ -25,7 +25,14 @@ from meshcache.nodes import Node
 
 Print: TypeAlias = Callable[[str], object]
 
-HELP: Final = "Copy the cache that answers to the other one, so that both are equal."
+HELP: Final = (
+    "Copy the cache that answers to the other one, so that both are equal. In "
+    "mesh-first, that deletes from Redis what meshcache lacks. It syncs the strings "
+    "that have the cache's prefix and that the old serializer can read, and leaves "
+    "other keys alone. It refuses if two caches share a database and a prefix, unless "
+    "one has Django's sessions or both move to one LOCATION. Another application with "
+    "that database and prefix shares your cache, and must move with it."
+)
 FLAGS: Final = {
     "check": "Only count the differences, and fail if there are any.",
     "force": "Copy even if a stage was skipped, or meshcache has lost entries.",

@@ -51,6 +51,19 @@ def cached(
     and routes with guards, bypass the cache unless *public* or *key* is given. Calls
     from other code are never cached.
 
+    - Credentials are cookies, `Authorization`, headers named like `X-API-Key` or
+      `X-User`, and a session, user or client certificate in the ASGI scope.
+    - Guards are dependencies that read headers, cookies or the request; Litestar's
+      guards and dependencies; and other decorators on the endpoint. An endpoint that
+      takes the request also counts if it uses `request.client` or `request.scope`,
+      passes the request to other code such as a template, or reads a header by a
+      computed name, or if a middleware has written to `request.state`.
+
+    Some routes are never cached, and log one warning with the remedy: those with their
+    own middleware, a custom route class or a dependency that takes the `Response`;
+    generators; plain functions on the event loop; and those of a framework release
+    that is not recognized.
+
     Args:
         ttl: seconds for which the cluster keeps a response.
         max_age: seconds for which a browser may reuse it. By default the browser

@@ -2,5 +2,5 @@
 
 `dependencies` follows plain functions and data, `release` stands in for everything
 else, `fingerprint` combines the two, and `splits` reports workers that disagree.
-docs/explanation/memoize.md states the rule.
+docs/internals/memoization.md states the rule.
 """

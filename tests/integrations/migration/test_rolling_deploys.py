@@ -179,7 +179,7 @@ def test_the_plain_way_back_leaves_nothing_for_a_second_attempt(fleet, hosts, cl
     workers[0]("fill")
     if clears:
         command = "meshcache clear --all"
-        assert f"`{command}`" in (ROOT / "docs/how-to/replace-redis.md").read_text()
+        assert f"`{command}`" in (ROOT / "docs/guides/replace-redis.md").read_text()
         assert 0 == fleet.start(0, command).wait(60)
     for worker in workers:
         worker.stop()

@@ -2,81 +2,102 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from inspect import cleandoc
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Final
 
+from meshcache.counters import Metric
 from meshcache.runtime.metrics.figures import CacheFigures
-from meshcache.runtime.metrics.sections import DEPRECATED_STATS, SECTIONS
+from meshcache.runtime.metrics.sections import SECTIONS
 
 __all__ = ["page"]
 
+_ALERTS: Final = Path(__file__).parents[3] / "demos/prometheus/alerts.yml"
 _INTRODUCTION: Final = """\
 # Metrics
 
 <!-- Made by `python -m tests.runtime.metrics.describe > docs/reference/metrics.md`. -->
 
-`node.stats()` returns these metrics in nested dicts, one per section.
-A *counter* only grows; a *gauge* is a current value.
-The sections from `near` on are present while the node runs.
+This page has the metrics of caches and functions, and those that the
+[alerts](../guides/monitoring.md#prometheus) use. A command lists all of them:
 
-| source | counters cover |
-|---|---|
-| `node.stats()` | this process; those that the store keeps cover the host |
-| `node.host_stats()`, exporters | all processes of the host, past and present |
+```sh
+meshcache metrics
+```
 
-Gauges of the store and the outbox describe the host; other gauges describe the process.
-`store.max_bytes` is exported as `meshcache_store_max_bytes` to Prometheus, where
-counters end in `_total`, and as `meshcache.store.max_bytes` to OpenTelemetry.
-`reads` is one metric with the label `tier`.
-Prometheus gets `transport.bytes_sent` as `meshcache_transport_sent_bytes_total`, and
-also under its earlier name, `meshcache_transport_bytes_sent_bytes_total`. The same
-holds for `bytes_received`.
+A *counter* only grows, and a *gauge* is a current value. `meshcache.node().stats()`
+returns them in nested dicts, for one process. `host_stats()` and Prometheus add up the
+counters of all processes of the host, past and present. Those totals lag by some
+seconds, so a killed process loses its last counts.
 
-`caches` has a dict for each cache, and for each memoized function as `cache|function`.
-These are exported as `meshcache_cache_<key>` with the labels `cache` and `function`.
-The three hit counters are one metric, `meshcache_cache_hits`, with the label `tier`.
+| in `stats()` | in Prometheus | in OpenTelemetry |
+|---|---|---|
+| `store.entries` | `meshcache_store_entries` | `meshcache.store.entries` |
+| `store.resets` | `meshcache_store_resets_total` | `meshcache.store.resets` |
+| `calls` | `meshcache_call_seconds` | `meshcache.call` |
 
-`calls` has a histogram of how long calls waited for other hosts or for another caller's
-load, for each of the operations `read`, `write`, `load` and `invalidate`. For example,
-`write_0.001` counts the writes that took between the previous bound and 0.001 s, and
-`write_micros` is the time of all writes. It is exported as `meshcache_call_seconds` and
-as `meshcache.call`, with the label `operation`.
+`calls` is a histogram of how long calls waited for other hosts or for another caller's
+load, with the label `operation`. It leaves out hits on this host, and the time in the
+caller's own loader.
+"""
+_CACHES: Final = """\
+## Caches and functions
 
-At the top level, `state` is the node's state as text, and `native` says whether the
-compiled functions are in use.
+These are exported as `meshcache_cache_KEY`, with the labels `cache` and `function`.
+The three kinds of hit are one metric, `meshcache_cache_hits`, with the label `tier`.
+A function's figures are not included in its cache's. A host tracks 512 names, and
+counts further ones as `(other)`.
+"""
+_MIGRATION: Final = """\
+## Moving from Redis
+
+A process with a [migrating cache](../guides/replace-redis.md) also exports these
+counters, as `meshcache_migration_KEY`, with the label `cache`. `backend` is `redis` or
+`meshcache`. In the shadow, they count the sampled keys.
+
+| key | labels | meaning |
+|---|---|---|
+| `hits`, `misses` | `backend` | keys that a read found, or did not find |
+| `calls` | `backend`, `operation`, `le` | calls that took at most `le` seconds |
+| `failures` | `backend` | calls that failed |
+| `partial_writes` | `backend` | writes that reached only this backend |
+| `refused` | `backend` | values that were too large or not serializable |
+| `unsupported` | `call` | calls that meshcache lacks |
+| `dropped` | `stage` | calls that the background thread did not repeat |
 """
 
 
 def page() -> str:
     """Return the page of the reference, in Markdown."""
-    return "\n".join([_INTRODUCTION, *_sections(), *_deprecated_keys()])
+    figures = ((metric.name, metric) for metric in CacheFigures.metrics())
+    return "\n".join(
+        [
+            _INTRODUCTION,
+            _CACHES,
+            *_render_table(figures),
+            "## Hosts and the cluster\n",
+            *_render_table(_list_alerting_metrics()),
+            _MIGRATION,
+        ]
+    )
 
 
-def _sections() -> Iterator[str]:
-    for name, section in ({"caches": CacheFigures} | SECTIONS).items():
-        title = f"`{name}`" if name else "Top level"
-        yield f"## {title}\n"
-        yield f"{cleandoc(section.__doc__ or '').partition(chr(10))[0]}\n"
-        yield "| key | kind | means |"
-        yield "|---|---|---|"
+def _list_alerting_metrics() -> Iterator[tuple[str, Metric]]:
+    used = re.findall(r"meshcache_(\w+?)(?:_total)?\b", _ALERTS.read_text())
+    for name, section in SECTIONS.items():
         for metric in section.metrics():
-            kind = f"{metric.kind}, {metric.unit}" if metric.unit else metric.kind
-            yield f"| `{metric.name}` | {kind} | {metric.meaning} |"
-        yield ""
+            key = f"{name}.{metric.name}".lstrip(".")
+            if key.replace(".", "_") in used:
+                yield key, metric
 
 
-def _deprecated_keys() -> Iterator[str]:
-    yield "## Deprecated keys\n"
-    yield "These keys of earlier releases stay readable. The exporters omit them.\n"
-    yield "| key | now holds |"
-    yield "|---|---|"
-    yield "| `transport.garbage` | the counters of `garbage` that are not 0 |"
-    for section, keys in DEPRECATED_STATS.items():
-        for key in filter(keys.get, keys):
-            yield f"| `{section}.{key}` | `{' + '.join(keys[key])}` |"
-        unused = ", ".join(f"`{section}.{key}`" for key in keys if not keys[key])
-        yield f"| {unused} | always 0 |"
+def _render_table(metrics: Iterable[tuple[str, Metric]]) -> Iterator[str]:
+    yield "| key | kind | meaning |"
+    yield "|---|---|---|"
+    for key, metric in metrics:
+        kind = f"{metric.kind}, {metric.unit}" if metric.unit else metric.kind
+        yield f"| `{key}` | {kind} | {metric.meaning} |"
     yield ""
 
 

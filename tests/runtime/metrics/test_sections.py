@@ -1,4 +1,4 @@
-"""Every number of `node.stats()` is declared once, and the reference page shows it."""
+"""Every number of `node.stats()` is declared once, and the reference is current."""
 
 from __future__ import annotations
 
