@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from inspect import Parameter
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NoReturn, TypeAlias, final
 
 from meshcache.clock import register_generated
 from meshcache.codec.keys import encode_argument, encode_key
@@ -38,6 +38,19 @@ RECEIVER_NAMES: Final = frozenset({"self", "cls"})
 _ANY_SIGNATURE: Final = inspect.Signature(
     [Parameter("args", _VARIADIC[0]), Parameter("kwargs", _VARIADIC[1])]
 )
+
+
+@final
+class _StandIn:
+    """An ignored argument that was left out. It must not end up in a key."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise KeyRefused(f"key= uses the ignored argument {self._name}; pass it too")
+
+    __repr__ = __bool__ = __eq__ = __hash__ = __getattr__ = _refuse
 
 
 @final
@@ -103,8 +116,10 @@ class Binder:
     ) -> tuple[Bound, dict[str, Any]] | None:
         """Return a call with stand-ins for the ignored arguments that it lacks.
 
-        The result is None if it lacks none.
+        The result is None if it lacks none, or if it could mean another call.
         """
+        if self._is_ambiguous(args, kwargs):
+            return None
         filled, named = args, dict(kwargs)
         for index, each in enumerate(self._parameters):
             is_required = each.default is each.empty and each.kind not in _VARIADIC
@@ -112,11 +127,21 @@ class Binder:
             if each.name not in self._ignored or not is_required or is_given:
                 continue
             if each.kind is not each.POSITIONAL_ONLY:
-                named.setdefault(each.name, object())
+                named.setdefault(each.name, _StandIn(each.name))
             elif index == len(filled):
-                filled += (object(),)
+                filled += (_StandIn(each.name),)
         is_complete = len(filled) == len(args) and len(named) == len(kwargs)
         return None if is_complete else (filled, named)
+
+    def _is_ambiguous(self, args: Bound, kwargs: dict[str, Any]) -> bool:
+        """Return whether a value in an ignored place may be meant for a later one."""
+        places = [p for p in self._parameters if p.kind in POSITIONAL][: len(args)]
+        taken = {p.name for p in places}
+        return bool((taken - RECEIVER_NAMES) & self._ignored) and any(
+            p.kind is p.VAR_POSITIONAL
+            or (p.kind in POSITIONAL and p.name not in {*taken, *kwargs})
+            for p in self._kept
+        )
 
     def encode(self, bound: Bound) -> bytes:
         """Return the encoding of a canonical tuple.

@@ -124,6 +124,43 @@ def test_other_missing_arguments_are_still_errors(helper, args, kwargs):
         getattr(memoize(first), helper)(*args, **kwargs)
 
 
+@pytest.mark.parametrize("helper", ["invalidate", "peek"])
+@pytest.mark.parametrize(
+    "function",
+    [lambda session, page=1, *, log: page, lambda session, log, *pages: pages],
+)
+def test_a_value_is_not_taken_for_an_ignored_argument(helper, function):
+    options = {"ignore": ["session", "log"], "identity": "code", "name": "pages"}
+    function = meshcache.memoize(**options)(function)
+
+    with pytest.raises(TypeError, match="log"):
+        getattr(function, helper)(7)
+
+
+def test_some_ignored_arguments_may_be_given():
+    @meshcache.memoize(ignore=["session", "log"], identity="code")
+    def find(session, page=1, *, log):
+        return page
+
+    find(SESSION, 7, log=None)
+
+    assert 7 == find.peek(SESSION, 7) == find.peek(SESSION, page=7)
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        lambda session, user_id: f"{session}:{user_id}",
+        lambda session, user_id: (getattr(session, "alias", ""), user_id),
+        lambda session, user_id: (bool(session), user_id),
+        lambda session, user_id: (session == "main", user_id),
+    ],
+)
+def test_an_ignored_argument_that_the_key_uses_is_required(key):
+    with pytest.raises(TypeError, match="session; pass it"):
+        memoize(first, key=key).invalidate(user_id=7)
+
+
 def test_the_package_invalidates_the_tags_of_its_functions(do):
     function = memoize(first, tags=lambda _, user_id, __: [f"user:{user_id}"])
     seven, eight = function(SESSION, 7), function(SESSION, 8)
