@@ -7,6 +7,7 @@ from functools import cache
 from django.conf import settings
 from django.core import checks
 
+from meshcache.config.environment import CACHE_OPTIONS, PREFIX
 from meshcache.errors import ConfigError
 from meshcache.integrations.django_options import list_unrepeated
 from meshcache.integrations.framework_settings import (
@@ -83,4 +84,11 @@ def log_unread_settings() -> None:
 
 
 def _read_our_settings() -> dict[str, object]:
-    return {n: getattr(settings, n) for n in dir(settings) if n.startswith("MESHCACHE")}
+    """Return the settings with our prefix, except those that `CACHES` passes on."""
+    ours = {n: getattr(settings, n) for n in dir(settings) if n.startswith("MESHCACHE")}
+    for alias in settings.CACHES.values():
+        options = {"ttl": alias.get("TIMEOUT"), **(alias.get("OPTIONS") or {})}
+        for name in CACHE_OPTIONS.intersection(options):
+            if ours.get(variable := PREFIX + name.upper()) == options[name]:
+                ours.pop(variable, None)
+    return ours

@@ -24,6 +24,7 @@ SETTINGS = {
     "SESSION_CACHE_ALIAS": "sessions",
     "SESSION_ENGINE": "django.contrib.sessions.backends.cache",
 }
+TUNED = {"CACHES": {"default": OURS | {"TIMEOUT": 5, "OPTIONS": {"codec": "json"}}}}
 CLUSTER = {"MESHCACHE_SEEDS": "127.0.0.1:9", "MESHCACHE_SECRET": "s" * 32}
 
 
@@ -104,6 +105,8 @@ def use_settings(monkeypatch):
         ({"MESHCACHE": {"REPLICAS": 1}}, {}, "MESHCACHE_REPLICAS"),
         ({"MESHCACHE_SEED": "a"}, {}, "did you mean MESHCACHE_SEEDS?"),
         ({"MESHCACHE_TTL": 5}, {}, "an option of each cache"),
+        (TUNED | {"MESHCACHE_TTL": 5, "MESHCACHE_CODEC": "json"}, {}, ""),
+        (TUNED | {"MESHCACHE_TTL": 6}, {}, "MESHCACHE_TTL"),
         ({"MESHCACHE_ISOLATE_TESTS": False, "MESHCACHE_FOR_PAGES": True}, {}, ""),
     ],
 )
