@@ -298,6 +298,14 @@ def test_the_rollback_of_a_secret_undoes_no_delete(machine, secrets, is_script):
     assert machine.read(cluster="shops", **old) == SESSIONS
 
 
+def test_a_server_with_another_secret_discards_before_its_first_write(machine):
+    """Other hosts may take the writes, and it may be killed after its own first."""
+    machine.populate(secret="a" * 20)
+    machine.read(secret="b" * 20)
+
+    assert {} == machine.read(secret="a" * 20)
+
+
 def test_a_script_that_only_reads_with_another_secret_discards_nothing(machine):
     machine.populate(secret="a" * 20)
     Cache("sessions", node=(node := machine.node())).get(1)
