@@ -12,6 +12,8 @@ validation:
   anchors: warn
 plugins:
   - search
+extra_css:
+  - style.css
 hooks:
   - docs/hooks.py
 exclude_docs: |

@@ -109,6 +109,8 @@ def trace(provider: TracerProvider | None = None) -> None:
     """Create a span for each call that waits for a load. Local hits create none.
 
     A load that runs in another process (`fill="owner"`) adds a span to the same trace.
+    The attribute `meshcache.cache` names the cache or function, and `meshcache.tier`
+    says where the read was answered. Of a loader's exception, only the type is kept.
 
     Args:
         provider: the tracer provider; by default the global one.

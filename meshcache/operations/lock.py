@@ -75,7 +75,8 @@ class Lock:
 
     Use it in `with` or `async with`, or call `acquire` and `release`. It is not
     reentrant. Threads and tasks may share one object, which then admits the next caller
-    only after `release`, even if the TTL has passed.
+    only after `release`, even if the TTL has passed. Waiters poll, at least ten times a
+    second, and are not served in order.
 
     Methods that change the lock raise `PeerUnavailable` if its host cannot be reached.
     """

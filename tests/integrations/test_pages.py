@@ -55,8 +55,8 @@ class Shell:
     def write_file(self, block: Block) -> None:
         file, text = self.folder / block.file, self.replace_ports(block.text)
         file.parent.mkdir(exist_ok=True)
-        start = file.read_text().replace(text, "") if block.extends else ""
-        file.write_text(start + text)
+        start = file.read_text() if block.extends else ""
+        file.write_text(start if text in start else start + text)
 
     def export(self, command: str) -> None:
         words = self.replace_ports(command).split()[1:]
