@@ -34,6 +34,7 @@ from meshcache.config import units
 from meshcache.config.gateways import is_for_clients
 from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
+from meshcache.hashing import key_hash
 from meshcache.memoized.batches import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.memoized.function import memoized
 from meshcache.memoized.handles import (
@@ -84,8 +85,8 @@ from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
 from meshcache.operations.writes import (
     delete_many,
     drop_own_copies,
-    set_remote,
     write_many,
+    write_now,
     write_one,
 )
 from meshcache.redaction import redact_key
@@ -94,6 +95,7 @@ from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import WriteResult
 from meshcache.store.reserves import declare_reservation
 from meshcache.wire.messages import Change, Status, Verb, When
 
@@ -447,11 +449,11 @@ class Cache:
                     return True
                 return drop_own_copies(region, runtime, hashed, done, True)
         item = Change(full, join_parts(parts), ttl_ms, 0, when)
-        if may_block and runtime is not None and not runtime.store.holds(hashed):
-            is_stored = set_remote(region, runtime, item)
-            if is_stored is not None:
-                return is_stored
         region.checked_key(runtime, full)
+        if may_block and runtime is not None:
+            result = write_now(region, runtime, Verb.SET, item, hashed)
+            if result is not None:
+                return result.status is Status.HIT
         return self._write(runtime, Verb.SET, item)
 
     def _write(self, runtime: Runtime | None, verb: Verb, item: Change) -> Steps[bool]:
@@ -539,8 +541,15 @@ class Cache:
                 nothing was added.
             PeerTimeout: the owner timed out, and *delta* may have been added.
         """
-        runtime = self.region.attached()
-        return run(runtime, self._incr(runtime, key, delta, initial, ttl))
+        region = self.region
+        runtime = region.attached()
+        item = self._make_increment(runtime, key, delta, initial, ttl)
+        result = runtime and write_now(
+            region, runtime, Verb.INCR, item, key_hash(item.key)
+        )
+        if result is None:
+            result = run(runtime, write_one(region, runtime, Verb.INCR, item))
+        return self._read_count(item, result)
 
     async def aincr(
         self,
@@ -552,7 +561,9 @@ class Cache:
     ) -> int:
         """Add *delta* to the integer under *key*, atomically; see `incr`."""
         runtime = self.region.attached()
-        return await arun(runtime, self._incr(runtime, key, delta, initial, ttl))
+        item = self._make_increment(runtime, key, delta, initial, ttl)
+        steps = write_one(self.region, runtime, Verb.INCR, item)
+        return self._read_count(item, await arun(runtime, steps))
 
     def decr(
         self,
@@ -576,14 +587,14 @@ class Cache:
         """Subtract *delta* from the integer under *key*; see `incr`."""
         return await self.aincr(key, -delta, initial=initial, ttl=ttl)
 
-    def _incr(
+    def _make_increment(
         self,
         runtime: Runtime | None,
         key: object,
         delta: int,
         initial: int | None,
         ttl: Ttl,
-    ) -> Steps[int]:
+    ) -> Change:
         region = self.region
         delta = _checked_number(delta, "delta")
         if not -(2**63) <= delta < 2**63:
@@ -594,8 +605,10 @@ class Cache:
         first = encode_counter(region.codec, number)
         item = region.make_item(runtime, key, first, region.ttl_ms(ttl))
         when = When.SOMETHING if initial is None else When.ANYTHING
-        item = Change(item.key, first, item.ttl_ms, delta, when)
-        result = yield from write_one(region, runtime, Verb.INCR, item)
+        return Change(item.key, first, item.ttl_ms, delta, when)
+
+    def _read_count(self, item: Change, result: WriteResult) -> int:
+        region = self.region
         if result.status is Status.MISS:
             raise KeyMissing(
                 f"nothing is stored under {redact_key(item.key)} in {region.name!r}, "

@@ -9,13 +9,15 @@ from typing import Final, Literal, NamedTuple, NewType
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 
-REVISION: Final = 5
+REVISION: Final = 6
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
 OLDEST_REVISION: Final = 5
 """The revision of release 0.6. Members that announce an earlier one are refused.
 
 It never stands for a feature. Each feature has a named check with its own number.
 """
+
+_POSTING_REVISION: Final = 6
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
@@ -147,6 +149,11 @@ class Member(NamedTuple):
     def waits_for_backups(self) -> bool:
         """True for every member that can join. Kept for programs written for 0.5."""
         return self.revision >= OLDEST_REVISION
+
+    @property
+    def backs_up_loads(self) -> bool:
+        """Whether its callers send their loaders' results to the backups."""
+        return self.revision >= _POSTING_REVISION
 
     @property
     def reports_health(self) -> bool:

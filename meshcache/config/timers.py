@@ -52,6 +52,15 @@ MAX_BACKUP_DELAY: Final = 2 * EARLIEST_VERDICT / 3
 MIN_DETECTION_ALLOWANCE: Final = 30.0
 """The least seconds that are allowed for membership to notice a death or a return."""
 
+THROTTLED_SECONDS: Final = 0.12
+"""A little more than the period of a CPU limit, for which a host may be paused."""
+
+
+def find_first_wait(request_timeout: float) -> float:
+    """Return the seconds of silence that a caller sleeps through without reacting."""
+    return min(THROTTLED_SECONDS, request_timeout / 4)
+
+
 SERVER_PATIENCE: Final = 30.0
 """What gunicorn allows for a request, a worker's start and a stop; Kubernetes too."""
 

@@ -155,6 +155,7 @@ class Context:
         late_timers: a bit for each of the latest timers, set if it ran late.
         overloaded_until: until when this process counts as overloaded.
         pauses: when the latest pauses of this process began and ended.
+        heartbeat: the actions to call about once a second.
         out: collects the effects of the current input.
     """
 
@@ -174,6 +175,7 @@ class Context:
     pauses: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=MAX_PAUSES)
     )
+    heartbeat: list[Callable[[], object]] = field(default_factory=list)
     out: list[Effect] = field(default_factory=list)
 
     def advance(self, now: float) -> None:
@@ -242,14 +244,17 @@ class Context:
         """Return a write's deadline for the store. Simulated writes take no time."""
         return deadline if self.is_real_time else NEVER
 
-    def repeat(self, interval: float, action: Callable[[], object]) -> None:
-        """Call *action* every *interval* seconds from now on."""
+    def start_heartbeat(self, find_next_probe: Callable[[], float]) -> None:
+        """Call the `heartbeat` actions from now on, in one wake-up with the probes."""
 
-        def run(now: float) -> None:
-            self.timers.at(now + interval, run)
-            action()
+        def beat(now: float) -> None:
+            due, probe_at = now + HEARTBEAT_INTERVAL, find_next_probe()
+            is_rare = self.config.probe_interval >= HEARTBEAT_INTERVAL
+            self.timers.at(probe_at if is_rare and now < probe_at < due else due, beat)
+            for action in self.heartbeat:
+                action()
 
-        self.timers.at(self.now + interval, run)
+        self.timers.at(self.now + HEARTBEAT_INTERVAL, beat)
 
     def run(
         self,

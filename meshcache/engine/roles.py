@@ -20,8 +20,11 @@ from meshcache.engine.context import Context
 from meshcache.model import Member
 from meshcache.store.shared import Role, Shared
 
-TERM_SECONDS: Final = {Role.HANDOVER: 4.0, Role.BACKUP: 1.5, Role.OUTBOX: 1.0}
-"""A successor repeats a whole handover, so that role tolerates the longest stall."""
+TERM_SECONDS: Final = {Role.HANDOVER: 4.0, Role.BACKUP: 2.5, Role.OUTBOX: 1.0}
+"""A successor repeats a whole handover, so that role tolerates the longest stall.
+
+The sender of backups always has its role, so heartbeats must suffice to renew it.
+"""
 RENEWALS_PER_TERM: Final = 3
 
 
@@ -48,12 +51,19 @@ class HeldRole:
         self._me = _shorten(context.me.node_id)
         self.term = 0
         cluster.member_gone.connect(self._expire)
+        if role is Role.BACKUP:
+            context.heartbeat.insert(0, self._extend)
 
     @property
     def is_held(self) -> bool:
         """Whether this node has the role. It keeps it until a sibling takes it."""
         holder, _ = self._shared.read_role(self._role)
         return holder == self._me and not self._context.leaving
+
+    @property
+    def is_vacant(self) -> bool:
+        """Whether this node could take the role now."""
+        return not (self.is_held or self._context.leaving or self._read_rival())
 
     def _read_rival(self) -> int:
         """Return the other node whose term is running, or 0."""
@@ -70,10 +80,14 @@ class HeldRole:
 
     def try_acquire(self) -> bool:
         """Take the role unless a sibling has it; return whether this node has it."""
-        if not (self.is_held or self._context.leaving or self._read_rival()):
+        if self.is_vacant:
             self.term += 1
             self._renew(self.term)
         return self.is_held
+
+    def _extend(self) -> None:
+        if self.is_held:
+            self._renew(self.term)
 
     def _renew(self, term: int) -> None:
         def renew_if_held(_now: float) -> None:
@@ -82,7 +96,9 @@ class HeldRole:
 
         now = self._context.now
         self._shared.write_role(self._role, self._me, now + self._seconds)
-        self._context.timers.at(now + self._seconds / RENEWALS_PER_TERM, renew_if_held)
+        if self._role is not Role.BACKUP:
+            due = now + self._seconds / RENEWALS_PER_TERM
+            self._context.timers.at(due, renew_if_held)
 
     def release(self) -> None:
         """Record that the job is done, unless a sibling is doing it."""

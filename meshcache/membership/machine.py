@@ -208,6 +208,11 @@ class Swim:
         responders = self._seeds.responders.items()
         return {*live.values(), *(seed for seed, node in responders if node in live)}
 
+    @property
+    def next_round_at(self) -> float:
+        """When the next probe is due."""
+        return self._detector.round_at
+
     # --- inputs -----------------------------------------------------------------
 
     def join(self, seeds: Iterable[str], now: float) -> list[Effect]:

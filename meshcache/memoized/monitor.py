@@ -43,6 +43,10 @@ class FunctionMonitor:
         """Return the names that differ from a live worker's, by function."""
         return self._splits.describe()
 
+    def has_retries(self) -> bool:
+        """Return whether the next `poll` has something to try again."""
+        return any(each.is_in_doubt for each in list_aliases(self._runtime))
+
     def poll(self, regions: Sequence[Attached]) -> None:
         """Start the checks that are due, without waiting for them."""
         self._splits.poll(regions)

@@ -50,10 +50,10 @@ def is_invalid_key(key: object) -> bool:
     return key is not None and not callable(key)
 
 
-def explain_invalid_key(key: object) -> str:
+def explain_invalid_key(option: object) -> str:
     """Return the message for an option `key` that cannot be called."""
     return (
-        f"key={key!r:.80} is not a function, and meshcache fills in no templates; "
+        f"key={option!r:.80} is not a function, and meshcache fills in no templates; "
         'remove it to use all arguments, or write key=lambda id: f"user:{id}" with '
         "the function's parameters"
     )

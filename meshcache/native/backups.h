@@ -9,7 +9,7 @@
 
 enum { BACKUP_ROWS = 1023, BACKUP_ROW_WORDS = 16, BACKUP_SLOTS = 4 };
 enum { BACKUP_STORE, BACKUP_LAG, BACKUP_IS_DEAD, LAG_SKIPPED = 1 };
-enum { BACKUP_ANY_SLOW_UNTIL = 1 };
+enum { BACKUP_ANY_SLOW_UNTIL = 1, BACKUP_CALM_UNTIL = 2, MAX_CALM_MS = 2000 };
 
 static inline const uint64_t *
 backups_get_row(const coherence *tables, uint64_t number)
@@ -47,6 +47,14 @@ static int
 backups_has_slow_hosts(const coherence *tables)
 {
     return coherence_rows(tables) && load(tables->backups + BACKUP_ANY_SLOW_UNTIL);
+}
+
+/* As `BackupTable.is_calm`. */
+static int
+backups_is_calm(const coherence *tables, double now)
+{
+    return coherence_rows(tables) &&
+           load(tables->backups + BACKUP_CALM_UNTIL) - (uint64_t)(now * 1000) - 1 < MAX_CALM_MS;
 }
 
 /* Return whether this host has declared the host STORE dead. */

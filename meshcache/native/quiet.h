@@ -91,7 +91,7 @@ quiet_lend(segment *self, request *of, uint64_t newer, const borrower *to, lease
 }
 
 /* Store what a lease has brought. */
-static int
+static uint64_t
 quiet_store(segment *self, request *of, const lease *by)
 {
     if (by->row >= self->leases.count || !quiet_enter(self, of))
@@ -106,7 +106,7 @@ quiet_store(segment *self, request *of, const lease *by)
     if (code >= VERSION)
         leases_end(&self->leases, by->row);
     quiet_leave(self);
-    return code >= VERSION;
+    return code >= VERSION ? code : 0;
 }
 
 #endif

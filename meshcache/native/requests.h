@@ -331,6 +331,8 @@ reply_check_log(reply *to, const segment *in)
                      load(words + WORD_PUSH_AT);
 }
 
+enum { MAX_POSTED_BYTES = 1 << 15 };
+
 /* Store what a lease has brought, and say so; 0 if that is for Python. */
 static int
 reply_stored(reply *to, const shelf *from, request *of, const lease *by)
@@ -339,11 +341,22 @@ reply_stored(reply *to, const shelf *from, request *of, const lease *by)
     segment *in = segment_of(from->segments, of->hashed);
     if (!of->length || of->length > KEY_MOST || (long long)of->valued > from->most_value)
         return 0;
-    char *item = reply_room(to, ANSWER_ITEM);
-    if (!item || !quiet_store(in, of, by))
+    size_t used = to->used;
+    uint64_t stores[BACKUP_SLOTS];
+    char *item = reply_room(to, ANSWER_ITEM + sizeof stores);
+    uint64_t version = item ? quiet_store(in, of, by) : 0;
+    if (!version)
         return 0;
-    reply_item(item, STATUS_HIT, 0, 0, 0, INFINITY);
-    reply_request_push(to, in, of->hashed);
+    int is_posted = of->length + of->valued <= MAX_POSTED_BYTES &&
+                    backups_is_calm(&in->coherence, of->now);
+    size_t size = is_posted ? 8 * backups_list_awaited(&in->coherence, of->hashed, stores) : 0;
+    reply_item(item, STATUS_HIT, size, is_posted ? version : 0, 0, INFINITY);
+    memcpy(item + ANSWER_ITEM, stores, size);
+    to->used = used + ANSWER_ITEM + size;
+    if (is_posted)
+        reply_check_log(to, in);
+    else
+        reply_request_push(to, in, of->hashed);
     return 1;
 }
 
@@ -543,7 +556,7 @@ reply_replicate(reply *to, const shelf *from, const char *start, size_t size, do
         return 0;
     char *item = reply_begin(to, start, 1) ? reply_room(to, ANSWER_ITEM) : NULL;
     if (item)
-        reply_item(item, STATUS_HIT, 0, 0, 0, now);
+        reply_item(item, STATUS_HIT, 0, 0, changed && backups_is_calm(tables, now), now);
     if (changed)
         reply_check_log(to, changed);
     return item != NULL;

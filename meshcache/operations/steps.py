@@ -98,6 +98,13 @@ class SendRequests:
     until: float
 
 
+@dataclass(slots=True)
+class PostRequest:
+    """Send a request whose reply nobody waits for. The result is whether it went."""
+
+    part: PeerRequest
+
+
 class Refresh(NamedTuple):
     """Run *steps* as the background refresh of *key*, and wait *timeout* seconds.
 
@@ -119,6 +126,7 @@ Replies: TypeAlias = "Iterable[Sequence[ReplyItem] | None]"
 Step: TypeAlias = (
     Awaited
     | SendRequests
+    | PostRequest
     | CallLoader
     | Refresh
     | WaitForBatch
@@ -131,7 +139,7 @@ Step: TypeAlias = (
 
 Steps: TypeAlias = Generator[Step, Any, Result]
 
-_OWN_LOADS: Final = frozenset({CallLoader, Refresh})
+_OWN_LOADS: Final = frozenset({CallLoader, Refresh, PostRequest})
 """The steps that are the caller's own work, and so are not timed as waits."""
 
 
@@ -180,6 +188,17 @@ def run(
     finally:
         if timer is not None:
             timer.finish()
+
+
+def try_now(steps: Steps[Result]) -> Result | None:
+    """Return the result of *steps* that need not wait; or else end them, and None."""
+    try:
+        next(steps)
+    except StopIteration as done:
+        result: Result = done.value
+        return result
+    steps.close()
+    return None
 
 
 def _interrupt(steps: Steps[object], error: BaseException) -> None:
@@ -234,6 +253,8 @@ def _run_step(runtime: Runtime | None, step: Step) -> Any:  # noqa: PLR0911
         return None
     assert runtime is not None
     assert not isinstance(step, Subject)
+    if isinstance(step, PostRequest):
+        return runtime.connections.post(step.part)
     if isinstance(step, Refresh):
         return _refresh(runtime, step)
     if isinstance(step, WaitForLease):
@@ -339,6 +360,8 @@ def _arun_step(  # noqa: PLR0911 - one for each kind of step
         return asyncio.sleep(step)
     assert runtime is not None
     assert not isinstance(step, Subject)
+    if isinstance(step, PostRequest):
+        return _apost(runtime, step)
     if isinstance(step, Refresh):
         return _arefresh(runtime, step)
     if isinstance(step, WaitForLease):
@@ -348,6 +371,10 @@ def _arun_step(  # noqa: PLR0911 - one for each kind of step
     if isinstance(step, WaitForBatch):
         return step.batch.await_end(step.until)
     return runtime.acall(step)
+
+
+async def _apost(runtime: Runtime, step: PostRequest) -> bool:
+    return runtime.connections.post(step.part)
 
 
 async def _arefresh(runtime: Runtime, step: Refresh) -> Any:

@@ -16,6 +16,7 @@ from types import GeneratorType
 from typing import Any, Final, TypeAlias, cast, final
 
 from meshcache.clock import ChosenDelay, LocalDelay
+from meshcache.config.timers import find_first_wait
 from meshcache.engine import ops
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
@@ -185,7 +186,8 @@ class CallTimer:
 
     def _blame_request(self, parts: Sequence[PeerRequest], seconds: float) -> Wait:
         silent = [part for part in parts if part.silent_since]
-        if not silent and seconds > 3 * POLL_INTERVAL and parts[0].kind != kinds.LOAD:
+        noticed = find_first_wait(self._runtime.config.request_timeout) + POLL_INTERVAL
+        if not silent and seconds > noticed and parts[0].kind != kinds.LOAD:
             # The caller would have noticed a silence, had it been running.
             return "local", self._runtime.me.host_id
         part = min(silent or parts, key=lambda each: each.is_idle)

@@ -42,7 +42,11 @@ from meshcache.operations.outbox import (
     record_failures,
 )
 from meshcache.operations.region import Region
-from meshcache.operations.remote.backups import leave_to_stream, update_backups
+from meshcache.operations.remote.backups import (
+    leave_to_stream,
+    update_backup_now,
+    update_backups,
+)
 from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.retry import (
     SLICE_KEYS,
@@ -60,14 +64,13 @@ from meshcache.operations.remote.writes import (
     write_remote,
 )
 from meshcache.operations.shielding import await_detached, detach, resume, shield
-from meshcache.operations.steps import SendRequests, Steps, run, run_together
-from meshcache.operations.timing import Subject, time_call
+from meshcache.operations.steps import SendRequests, Steps, run, run_together, try_now
+from meshcache.operations.timing import CallTimer, Subject
 from meshcache.redaction import redact_key
 from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
 from meshcache.runtime.detached import is_dropping, record_silence
 from meshcache.runtime.lifecycle import NodeState
-from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import (
     DONE,
@@ -158,6 +161,110 @@ class Write:
             return (yield from self.finish(None))
         yield Subject("write", self._region.name, call.list_hashes(), self._verb)
         return (yield from self.send(call))
+
+    def run_now(self, hashed: int) -> WriteResult | Unreached | None:
+        """Do `run` for one item on this thread, without a runner while all goes well.
+
+        Anything unusual goes on with the stage that it has reached. The result is None,
+        and nothing is done, unless the first attempt can be made at once.
+        """
+        region, runtime, verb, log = self._region, self._runtime, self._verb, self.log
+        timer = CallTimer(runtime)
+        timer.subject = Subject("write", region.name, (hashed,), verb)
+        if runtime.store.holds(hashed):
+            started = monotonic()
+            if (result := self._try_here(hashed, started)) is None:
+                return None
+            _count(region, verb, self._items[0])
+            results: Results = [result]
+        elif (call := start_write(region, runtime, verb, self._items)) is not None:
+            _count(region, verb, self._items[0])
+            if made := self._send_now(call, timer):
+                return self._go_on(self.finish(call, made), timer)
+            started, results = call.started, call.results
+            log.outdated, log.executed = [*call.outdated], [*call.executed]
+        else:
+            return None
+        if log.outdated or (log.executed and not self._back_up_now(results, timer)):
+            return self._go_on(self.confirm(results, started), timer)
+        timer.finish()
+        return results[0]
+
+    def _try_here(self, hashed: int, now: float) -> WriteResult | None:
+        runtime, (item,) = self._runtime, self._items
+        is_behind = runtime.detached.by_key or runtime.recovery.pending
+        if is_behind or now >= runtime.store.shared.trusted_until:
+            return None
+        try:
+            result = try_now(
+                write_locally(
+                    self._region,
+                    runtime,
+                    self._verb,
+                    item,
+                    hashed,
+                    log=self.log,
+                    began=now,
+                )
+            )
+        except BaseException:
+            self._abandon(self._items)
+            raise
+        return (
+            result if type(result) is WriteResult and result is not NOT_OURS else None
+        )
+
+    def _send_now(self, call: Call, timer: CallTimer) -> Made:
+        """Do the request of `send`, and return the attempts that have failed."""
+        runtime, began = self._runtime, perf_counter()
+        deadline = call.started + runtime.config.request_timeout
+        call.parts[0].is_resumable, replies = True, None
+        try:
+            replies = runtime.connections.exchange(call.parts, deadline)
+            timer.add(call, None, perf_counter() - began)
+            return () if call.take(replies) else list_attempts(call, replies, deadline)
+        except BaseException:
+            if replies is None:
+                steps = self.send(call)
+                self._detach(resume(runtime, steps, next(steps)))
+                timer.add(call, None, perf_counter() - began)
+            else:
+                self._abandon(self._items, call.parts)
+            timer.finish()
+            raise
+
+    def _back_up_now(self, results: Results, timer: CallTimer) -> bool:
+        """Make the first attempt of `confirm`; return whether that was enough."""
+        if not self._region.waits_for_backup:
+            return False
+        (write,), began = self.log.executed, perf_counter()
+        try:
+            parts = update_backup_now(self._runtime, write)
+        except BaseException:
+            steps = self._confirm_later(results, write.written_at)
+            self._detach(resume(self._runtime, steps, next(steps)))
+            raise
+        self.log.waited = perf_counter() - began
+        if parts:
+            timer.add(SendRequests([*parts], 0.0), None, self.log.waited)
+        return parts is not None
+
+    def _confirm_later(self, results: Results, started: float) -> Steps[Results]:
+        try:
+            yield 0.0
+        except BaseException:  # It could not be detached.
+            self._abandon(self._items)
+            raise
+        return (yield from self.confirm(results, started))
+
+    def _go_on(
+        self, steps: Steps[Results], timer: CallTimer
+    ) -> WriteResult | Unreached:
+        steps = shield(self._region, self._runtime, steps, self._verb, self._items)
+        return run(self._runtime, steps, timer)[0]
+
+    def _detach(self, steps: Steps[None]) -> None:
+        detach(self._region, self._runtime, steps, self._verb, self._items)
 
     def send(self, call: Call) -> Steps[Results]:
         """Make the compiled attempt, and `finish`."""
@@ -251,7 +358,7 @@ class Write:
             failed = list_failed(self._verb, self._items, results)
             log.executed += (ExecutedWrite(k, key_hash(k), 0, None) for k in failed)
 
-    def confirm(self, results: Results, started: float) -> Steps[None]:
+    def confirm(self, results: Results, started: float) -> Steps[Results]:
         """Tell the readers and the backups, and repeat the writes that are in doubt."""
         log, verb = self.log, self._verb
         log.is_conditional = not all(map(is_unconditional, repeat(verb), self._items))
@@ -264,6 +371,7 @@ class Write:
             raise
         if doubtful:
             yield from self._repeat(doubtful, results, started)
+        return results
 
     def _select_backed_up(self) -> None:
         """Keep the writes that must wait for backups; leave the rest to the stream."""
@@ -287,7 +395,11 @@ class Write:
             yield from drops
             return doubtful
         updates = update_backups(
-            runtime, log.executed, doubtful, are_conditional=log.is_conditional
+            runtime,
+            log.executed,
+            doubtful,
+            are_conditional=log.is_conditional,
+            waited=log.waited,
         )
         yield from run_together(drops, updates) if log.outdated else updates
         return doubtful
@@ -341,45 +453,14 @@ def drop_own_copies(
     return result
 
 
-def set_remote(region: Region, runtime: Runtime, item: Change) -> bool | None:
-    """Set another host's key on this thread, and return whether it was stored.
-
-    This does `write_one` without the generators, unless a further step is needed. It
-    returns None, and does nothing, if the compiled client declines the write.
-    """
-    items = (item,)
-    if (call := start_write(region, runtime, Verb.SET, items)) is None:
-        return None
-    if item.ttl_ms:
-        region.counters.writes()
-    else:
-        region.counters.deletes()
-    deadline, began = call.started + runtime.config.request_timeout, perf_counter()
-    call.parts[0].is_resumable, replies = True, None
-    try:
-        replies = runtime.connections.exchange(call.parts, deadline)
-        made = () if call.take(replies) else list_attempts(call, replies, deadline)
-    except BaseException:
-        if replies is None:
-            steps = Write(region, runtime, Verb.SET, items).send(call)
-            detach(
-                region, runtime, resume(runtime, steps, next(steps)), Verb.SET, items
-            )
-        else:
-            abandon_writes(runtime, Verb.SET, items, call.parts)
-        time_call(runtime, "write", region.name, call, began, Verb.SET).finish()
-        raise
-    results: Results = call.results
-    is_done = not (made or call.outdated or call.executed)
-    if not is_done or (seconds := perf_counter() - began) >= SLOW_SECONDS:
-        timer = time_call(runtime, "write", region.name, call, began, Verb.SET)
-        steps = Write(region, runtime, Verb.SET, items).finish(call, made)
-        results = run(runtime, shield(region, runtime, steps, Verb.SET, items), timer)
-    else:
-        runtime.calls.count("write", seconds)
-    if type(result := results[0]) is not WriteResult or result.status > Status.HIT:
-        result = resolve_result(region, Verb.SET, item, result)
-    return result.status is Status.HIT
+def write_now(
+    region: Region, runtime: Runtime, verb: Verb, item: Change, hashed: int
+) -> WriteResult | None:
+    """Do `write_one` on this thread, by `Write.run_now`; None if that does nothing."""
+    result = Write(region, runtime, verb, (item,)).run_now(hashed)
+    if type(result) is WriteResult and result.status <= Status.HIT:
+        return result
+    return None if result is None else resolve_result(region, verb, item, result)
 
 
 # --- The callers of `write` -----------------------------------------------------------
@@ -389,14 +470,18 @@ def write_one(
     region: Region, runtime: Runtime | None, verb: Verb, item: Change
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
-    if item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM:
-        region.counters.writes()
-    else:
-        region.counters.deletes()
+    _count(region, verb, item)
     results = yield from write(region, runtime, verb, [item])
     if type(result := results[0]) is WriteResult and result.status <= Status.HIT:
         return result
     return resolve_result(region, verb, item, result)
+
+
+def _count(region: Region, verb: Verb, item: Change) -> None:
+    if item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM:
+        region.counters.writes()
+    else:
+        region.counters.deletes()
 
 
 def write_many(  # noqa: PLR0917 - columns of one table

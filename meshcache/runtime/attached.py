@@ -37,5 +37,8 @@ class Monitor(Protocol):
     def poll(self, regions: Sequence[Attached]) -> None:
         """Start the comparisons that are due, without blocking."""
 
+    def has_retries(self) -> bool:
+        """Return whether the next `poll` has something to try again."""
+
     def describe(self) -> dict[str, list[str]]:
         """Return the names that differ from another worker's, by function."""

@@ -61,6 +61,7 @@ DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between checks of how many partitions are left to hand over."""
 
 WORKER_POLL_INTERVAL: Final = 0.1
+URGENCY_CHECK_INTERVAL: Final = 0.25
 
 _log = Logger("meshcache.members")
 
@@ -83,6 +84,8 @@ class ClusterRunner(Runner):
         kind: ProcessKind = ProcessKind.SERVING,
     ) -> None:
         self.on_housekeeping: Callable[[], None] = lambda: None
+        self.needs_housekeeping: Callable[[], bool] = lambda: False
+        self._urgency_check_at = 0.0
         self._config = config
         self._kind = kind
         self._on_event = on_event
@@ -228,7 +231,25 @@ class ClusterRunner(Runner):
             handle=self._handle,
             loops=runtime.loops,
         )
+        self._driver.on_turn = self._stir_if_needed
         return self._driver
+
+    def _stir_if_needed(self, has_lost_link: bool) -> None:  # noqa: FBT001
+        """Keep the discovery thread awake for what cannot wait while it dozes."""
+        if has_lost_link:
+            self._discovery.stir()
+        elif (now := monotonic()) >= self._urgency_check_at:
+            self._urgency_check_at = now + URGENCY_CHECK_INTERVAL
+            sibling = self._discovery.next_sibling
+            if (
+                not (sibling is None or self._transport.keep_link(sibling))
+                or self._unreached_at != NEVER
+                or self._silent_since
+                or self._clock.has_stepped()
+                or self._transport.connections.has_closed_loop()
+                or self.needs_housekeeping()
+            ):
+                self._discovery.stir()
 
     def _ask_port(self, peer: Peer, address: str) -> None:
         """Test a data port in the background. That leaves a connection in the pool."""
@@ -364,6 +385,7 @@ class ClusterRunner(Runner):
 
     def _handle_event(self, event: EventCallback) -> None:
         self.runtime.record_event(event)
+        self._discovery.stir()
         self._has_met_member = self._has_met_member or len(self.runtime.members()) > 1
         if not self._discovery.has_met_host and not self.runtime.alone:
             self._discovery.has_met_host = True

@@ -8,6 +8,10 @@ Each round checks the siblings' locks and the directory's time of change. A *tho
 round also lists the directory and maintains the store. Every round after a change is
 thorough, and such rounds become rarer while nothing changes.
 
+After `DOZE_SECONDS` without news the thread *dozes*: its rounds are that far apart,
+unless a lookup is due. Whatever cannot wait for them calls `stir`. So that the end of a
+sibling is such an event, each node keeps a link to its `next_sibling`.
+
 Pods that start together may look up their Service before it lists them, and a name
 server caches that answer. So until a host has met another, or its seeds name only
 itself, the answer is *in doubt*: lookups are frequent, and the host is not ready.
@@ -18,6 +22,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, final
 
 from meshcache.clock import NEVER, monotonic
@@ -34,6 +39,8 @@ from meshcache.transport.threads import allocate_lock, start_thread
 
 LOOKUP_RETRY_DELAY: Final = 1.0
 """Seconds between lookups of the seeds while the answer is in doubt."""
+
+DOZE_SECONDS: Final = 10.0
 
 MAX_THOROUGH_INTERVAL: Final = 5.0
 QUIET_SHARE: Final = 0.5
@@ -66,6 +73,7 @@ class DiscoveryThread:
         siblings: the control addresses of this machine's other live nodes; None before
             the first scan. Any thread may read it.
         sharing: those of them that use this node's store.
+        next_sibling: the one of them that follows this node in a ring, or None.
         lists_only_me: whether the seeds name no other host.
     """
 
@@ -93,6 +101,10 @@ class DiscoveryThread:
         self._known: dict[int, list[str]] = {}
         self.siblings: frozenset[str] | None = None
         self.sharing: set[str] = set()
+        self.next_sibling: str | None = None
+        self._stirred_at, self._is_dozing = monotonic(), False
+        # A store whose processes were killed lingers from their last round on.
+        self._max_sleep = min(DOZE_SECONDS, config.linger / 4 or NEVER)
         self._me: Member | None = None
         self._registered = False
         self._looked_up_at = -NEVER
@@ -100,8 +112,8 @@ class DiscoveryThread:
         self._last: tuple[set[str], bool] | None = None
         self._failing: set[object] = set()
         self._stopped = False
-        self._stop = allocate_lock()  # Released to end the thread's sleep.
-        self._stop.acquire()
+        self._alarm = allocate_lock()  # Released to end the thread's sleep.
+        self._alarm.acquire()
         self._stop_seeds, self._first_lookup = allocate_lock(), allocate_lock()
         self._stop_seeds.acquire()
         self._first_lookup.acquire()
@@ -143,12 +155,22 @@ class DiscoveryThread:
         """
         if not self._stopped:
             self._stopped = True
-            self._stop.release()
+            self._wake()
             self._stop_seeds.release()
         if self._join is not None and not self._join(timeout):
             return False
         self._unregister()
         return True
+
+    def stir(self) -> None:
+        """Have frequent rounds for a while, from now on. Thread-safe."""
+        self._stirred_at = monotonic()
+        if self._is_dozing:
+            self._wake()
+
+    def _wake(self) -> None:
+        with suppress(RuntimeError):  # Another thread has just done it.
+            self._alarm.release()
 
     def abandon_after_fork(self) -> None:
         """Close the parent's files in a forked child."""
@@ -181,8 +203,14 @@ class DiscoveryThread:
     def _run_seed_thread(self) -> None:
         self._resolve_seeds()
         self._first_lookup.release()
-        while not self._stop_seeds.acquire(timeout=self._interval):
+        while not self._stop_seeds.acquire(timeout=self._find_seed_pause()):
             self._resolve_seeds()
+            if self._answers != self._known:
+                self.stir()
+
+    def _find_seed_pause(self) -> float:
+        now = monotonic()
+        return max(self._interval, self._find_next_lookup(now) - now)
 
     @defer_logs()
     def _run(self) -> None:
@@ -195,10 +223,29 @@ class DiscoveryThread:
             if is_thorough := now >= due:
                 due = now + min(QUIET_SHARE * (now - changed_at), MAX_THOROUGH_INTERVAL)
                 self.siblings = frozenset(self._scan_directory())
+                self.next_sibling = self._choose_next(self.siblings)
             self._report_addresses({*(self.siblings or ())})
             if self._on_scan(is_thorough):
                 due = now
-            self._stop.acquire(timeout=self._interval)
+            if due <= now or now == changed_at:
+                self._stirred_at = now
+            self._sleep()
+
+    def _sleep(self) -> None:
+        self._is_dozing = True  # Before the check, or a `stir` could be missed.
+        now, seconds = monotonic(), self._interval
+        if now < self._stirred_at + DOZE_SECONDS:
+            self._is_dozing = False
+        else:
+            lookup_at = self._find_next_lookup(now) if self._has_names else NEVER
+            seconds = max(seconds, min(self._max_sleep, lookup_at - now))
+        self._alarm.acquire(timeout=seconds)
+        self._is_dozing = False
+
+    def _choose_next(self, siblings: frozenset[str]) -> str | None:
+        mine = "" if self._me is None else self._me.address
+        others = siblings - {mine}
+        return min(others, key=lambda address: (address < mine, address), default=None)
 
     def _report_addresses(self, siblings: set[str]) -> None:
         if siblings and self._seeds and self._last is None:
@@ -244,14 +291,16 @@ class DiscoveryThread:
 
     def _resolve_seeds(self) -> None:
         """Resolve the seeds again, if that is due."""
-        now = monotonic()
-        is_early = now < self._began + STALE_ANSWER_TIMEOUT
-        is_urgent = self.is_in_doubt or (is_early and not self.resolved)
-        interval = min(self._seed_interval, LOOKUP_RETRY_DELAY if is_urgent else NEVER)
-        if now >= self._looked_up_at + interval:
+        if (now := monotonic()) >= self._find_next_lookup(now):
             for number, seed in enumerate(self._seeds):
                 self._resolve_seed(number, seed)
             self._looked_up_at = now
+
+    def _find_next_lookup(self, now: float) -> float:
+        is_early = now < self._began + STALE_ANSWER_TIMEOUT
+        is_urgent = self.is_in_doubt or (is_early and not self.resolved)
+        interval = min(self._seed_interval, LOOKUP_RETRY_DELAY if is_urgent else NEVER)
+        return self._looked_up_at + interval
 
     def _list_seed_addresses(self) -> set[str]:
         found = {address for known in self._known.values() for address in known}

@@ -97,15 +97,18 @@ class _EarlyDrain:
 
     def __init__(self) -> None:
         self._lock = allocate_lock()
-        self._due_at = NEVER
+        self._due_at = self._polled_at = NEVER
         self._join: Callable[[float], bool] | None = None
         self._is_closed = False
 
     def poll(self, drain: Callable[[float], None]) -> None:
         """Call *drain* in a thread if the server was told to stop and lingers."""
+        before, self._polled_at = self._polled_at, monotonic()
         if self._is_closed or (timeout := find_time_to_stop()) is None:
             return
-        self._due_at = min(self._due_at, monotonic() + EXIT_DELAY)
+        # After a doze, the signal may be a whole heartbeat old.
+        delay = EXIT_DELAY / 2 if self._polled_at > before + EXIT_DELAY else EXIT_DELAY
+        self._due_at = min(self._due_at, monotonic() + delay)
         with self._lock:
             if monotonic() >= self._due_at and not self._is_closed:
                 self._is_closed = True
@@ -254,16 +257,22 @@ class Lifecycle:
         self._publisher = TotalsPublisher(runtime.handle, self._take_sample)
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
         runner.on_housekeeping = self._do_housekeeping
+        runner.needs_housekeeping = self._needs_housekeeping
         self._runner = runner
         if runner.has_sockets:
             self._gateways.open(self, self.config)
         _running.add(self)
         _stop_before_exit()
 
+    def _needs_housekeeping(self) -> bool:
+        """Return whether something waits for it, such as a server that stops."""
+        stop_with_uvicorn(_stop_before_sigterm)  # It may have started after this node.
+        is_unknown = self._kind is not ProcessKind.SERVING and bool(self.config.seeds)
+        is_due = is_unknown and monotonic() >= self._worker_check_at
+        is_due |= self._monitor is not None and self._monitor.has_retries()
+        return is_due or find_time_to_stop() is not None
+
     def _do_housekeeping(self) -> None:
-        stop_with_uvicorn(
-            _stop_before_sigterm
-        )  # The server may have started after this node.
         if (runtime := self._runtime) is not None:
             self._notice_serving()
             upstreams = runtime.upstreams
@@ -351,7 +360,7 @@ class Lifecycle:
     def host_stats(self) -> dict[str, Any]:
         """Return `stats` with each counter summed over this host's processes.
 
-        The sums include processes that have exited, and lag by about a second. This
+        The sums include processes that have exited, and lag by up to 10 s. This
         does not start the node: numbers that are unknown without it are left out.
         """
         if self._disabled:

@@ -66,6 +66,7 @@ class LocalRunner(Runner):
         timers: bool = True,
     ) -> None:
         self.on_housekeeping: Callable[[], None] = lambda: None
+        self.needs_housekeeping: Callable[[], bool] = lambda: False
         self._on_event = on_event
         handle = open_private_store(config.max_bytes, greenlets=is_patched("threading"))
         now = monotonic()

@@ -105,6 +105,8 @@ class Runner(Protocol):
     runtime: Runtime
     on_housekeeping: Callable[[], None]
     """Called periodically, if the store is shared with other processes."""
+    needs_housekeeping: Callable[[], bool]
+    """Returns whether that must be frequent for now. It must not block."""
     has_sockets: bool
     is_closing: bool = False
     """Whether `stop` follows the next `drain` at once."""

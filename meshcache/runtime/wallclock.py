@@ -32,6 +32,11 @@ class WallClock:
     def __init__(self) -> None:
         self.offset_ns = time_ns() - int(monotonic() * 1e9)
 
+    def has_stepped(self) -> bool:
+        """Return whether the machine's clock differs from this one."""
+        offset_ns = time_ns() - int(monotonic() * 1e9)
+        return abs(offset_ns - self.offset_ns) >= MIN_STEP_NS
+
     def update(self, store: Store) -> bool:
         """Follow the machine's clock or the store; return whether the offset moved."""
         wall_ns = time_ns()

@@ -33,6 +33,8 @@ ROW_WORDS: Final = 16
 SLOTS: Final = 4
 """Backup hosts of one partition. The mover writes the first, the sender the rest."""
 
+MAX_CALM_MS: Final = 2000
+
 _ROW_BITS: Final = 10
 _ROW_MASK: Final = (1 << _ROW_BITS) - 1
 
@@ -166,7 +168,8 @@ class BackupTable:
     _added = SharedWord[int](0)
     any_slow_until_ms = SharedWord[int](1)
     """The latest `slow_until_ms` of any host, or 0 once that has passed."""
-    # Word 2 is unused. It may be set in a store that release 0.5 has left.
+    calm_until_ms = SharedWord[int](2)
+    """See `is_calm`. Release 0.5 may have left any number here."""
 
     term = SharedWord[int](3)
     first_term = SharedWord[int](14)
@@ -213,6 +216,10 @@ class BackupTable:
     def is_unreachable(self) -> bool:
         """Whether this host has left its partitions to its backups, as if dead."""
         return self.withdraw_reason == WithdrawReason.UNREACHABLE
+
+    def is_calm(self, now: float) -> bool:
+        """Return whether a node has just found all well; see `cluster.calm`."""
+        return 0 < self.calm_until_ms - int(now * 1000) <= MAX_CALM_MS
 
     # --- other hosts -------------------------------------------------------------
 

@@ -64,6 +64,7 @@ from meshcache.store.shared import Shared
 from meshcache.store.tags import TagWord
 from meshcache.wire.blocks import decode_block
 from meshcache.wire.messages import LoadLease
+from meshcache.wire.requests import MAX_POSTED_BYTES
 
 __all__ = [
     "LockUnavailable",
@@ -347,9 +348,16 @@ class Store:
         return self.call(hashed >> self.shift, "take", (key, hashed, *terms))
 
     def finish(
-        self, lease: LoadLease, key: bytes, hashed: int, *end: Any
+        self,
+        lease: LoadLease,
+        key: bytes,
+        hashed: int,
+        *end: Any,
+        is_posted: bool = False,
     ) -> StoreSteps[int]:
         """End a lease; see `store.segment.Segment.finish`.
+
+        If the value `is_posted`, the caller sends it to the backups.
 
         Raises:
             LockUnavailable: the lock's holder is paused. The lease then times out.
@@ -364,8 +372,16 @@ class Store:
             # There is no memory for the value. Release the waiters all the same.
             bare = lease, key, hashed, None, 0.0, *end[2:4], None
             yield from self.call(hashed >> self.shift, "finish", bare)
-        self.request_push(hashed)
+        if is_posted and code >= Code.VERSION:
+            self.check_log(hashed >> self.shift)
+        else:
+            self.request_push(hashed)
         return code
+
+    def may_post(self, key: bytes, value: bytes, now: float) -> bool:
+        """Return whether the caller of a loader should send this to the backups."""
+        is_small = len(key) + len(value) <= MAX_POSTED_BYTES
+        return is_small and self.coherence.is_active and self.backups.is_calm(now)
 
     # --- between hosts -----------------------------------------------------------
 

@@ -100,6 +100,7 @@ class Connections:
         max_frame: the size of the largest reply that is accepted.
         encode_cancel: returns the frame that cancels a request.
         lacks_descriptors: returns whether to close idle connections before connecting.
+        first_wait: seconds for which a thread sleeps before it begins to poll.
     """
 
     def __init__(
@@ -108,8 +109,9 @@ class Connections:
         max_frame: int,
         encode_cancel: Callable[[int], bytes],
         lacks_descriptors: Callable[[], bool],
+        first_wait: float = POLL_INTERVAL,
     ) -> None:
-        self._pool = Pool(keyring, max_frame, lacks_descriptors)
+        self._pool = Pool(keyring, max_frame, lacks_descriptors, first_wait)
         self._encode_cancel = encode_cancel
         # A greenlet that blocked on a socket would block its whole thread.
         self._greenlets = is_patched("time")
@@ -143,6 +145,21 @@ class Connections:
             self.stop_waiting(parts)
             raise
 
+    def post(self, part: PeerRequest) -> bool:
+        """Send a small request without blocking; return whether that was possible.
+
+        Nobody waits for its reply, which the connection's next user skips.
+        """
+        try:
+            self._send(part, 1)
+            if (in_flight := part.in_flight) is None:
+                return False
+            self._end(part, is_usable=True)
+        except BaseException:
+            self.stop_waiting([part])
+            raise
+        return not (isinstance(in_flight[0], TcpSocket) and in_flight[0].channel.unsent)
+
     def _exchange_slowly(
         self, parts: Sequence[PeerRequest], deadline: float
     ) -> Iterator[Sequence[ReplyItem] | None]:
@@ -170,7 +187,10 @@ class Connections:
             if part.in_flight is not None:
                 with suppress(BlockingIOError):
                     return self._receive(part, flags or part.was_silent)
-            part.was_silent, now = False, monotonic()
+            now = monotonic()
+            if part.was_silent and not part.silent_since:
+                part.silent_since = now - self._pool.first_wait + POLL_INTERVAL
+            part.was_silent = False
             must_stop = self._pool.closed and (
                 part.kind == LOAD or part.in_flight is None or now >= deadline
             )
@@ -462,6 +482,11 @@ class Connections:
         """Close the connections to the addresses that are not in *keep*."""
         self._pool.sweep(keep)
         self._close_streams(keep)
+
+    def has_closed_loop(self) -> bool:
+        """Return whether a closed event loop has streams, which may hold leases."""
+        with self._lock:
+            return any(ours and loop.is_closed() for loop, ours in self._loops.items())
 
     def _close_streams(self, keep: Collection[str] | None) -> None:
         """Close the streams of closed loops, and the idle ones not in *keep*."""

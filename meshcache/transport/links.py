@@ -134,6 +134,7 @@ class Links:
         if link is None or not link.lost or link.is_open or link.tunnelled:
             return
         is_due = monotonic() >= link.redialled + MIN_REDIAL_INTERVAL
+        self._sockets.poller.used.add(link.monitor)
         if is_due and not monitors.has_event(link.monitor):
             link.redialled = monotonic()
             self._replace_sockets(link, link.keys[0])

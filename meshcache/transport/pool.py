@@ -82,6 +82,7 @@ class Pool:
         keyring: the keys that peers may use.
         max_frame: the size of the largest reply that is accepted.
         lacks_descriptors: returns whether to close idle connections before connecting.
+        first_wait: seconds for which compiled code waits for a reply.
 
     Attributes:
         idle: the connections that can be borrowed, which compiled code does too.
@@ -89,8 +90,13 @@ class Pool:
     """
 
     def __init__(
-        self, keyring: Keyring, max_frame: int, lacks_descriptors: Callable[[], bool]
+        self,
+        keyring: Keyring,
+        max_frame: int,
+        lacks_descriptors: Callable[[], bool],
+        first_wait: float = POLL_INTERVAL,
     ) -> None:
+        self.first_wait: Final = first_wait
         self.idle: Final[dict[str, list[TcpSocket]]] = {}
         self.dials: Final[dict[str, Dial]] = {}
         self.closed = False
@@ -197,6 +203,7 @@ class Pool:
             socket = connect_with_keyring(
                 address, self._keyring, *limits, is_unwanted=is_unwanted
             )
+            socket.set_first_wait(self.first_wait)
             self._add(address, lane, socket)
         except OSError as error:
             dial.error, self._get_node(address).failed_at = error, monotonic()

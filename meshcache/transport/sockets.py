@@ -14,20 +14,19 @@ one frame each      no option limits the number of parts; `inflow` does
 
 from __future__ import annotations
 
-import sys
 from math import ceil
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from typing import Final, NamedTuple, TypeAlias, final
 
 import zmq
 from zmq.utils import z85
 
-from meshcache.clock import SYSTEM_CLOCK
 from meshcache.config import Config
 from meshcache.transport import monitors
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import Inflow
 from meshcache.transport.keys import Keyring
 from meshcache.transport.nonblocking import receive_part, send_part
+from meshcache.transport.poller import Poller
 from meshcache.transport.traffic import Traffic
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
@@ -78,24 +77,12 @@ class Sockets:
         self.traffic: Final = Traffic()
         self.context: Final[zmq.Context[Socket]] = zmq.Context()
         self.context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
-        self.poller: Final = zmq.Poller()
+        self.poller: Final = Poller()
         self.curve: Final = None if key is None else self._curves[key]
         self.descriptors: Final = Descriptors()
         self.inflow: Final = Inflow(
             self.descriptors, self.max_frame, self.traffic, guarded=key is not None
         )
-
-    def poll(self, wait_ms: int | None) -> dict[Any, int]:
-        """Return the sockets and descriptors that are ready within *wait_ms*."""
-        try:
-            return dict(self.poller.poll(wait_ms))
-        except OverflowError:
-            # pyzmq keeps `time.monotonic()` in 32 bits, and freezegun replaces that
-            # clock with the frozen date. Dates after 2038 do not fit. So pyzmq gets the
-            # system's clock, for every poll of this process from now on.
-            backend = sys.modules[zmq.zmq_poll.__module__]
-            vars(backend)["monotonic"] = SYSTEM_CLOCK[0]
-            return dict(self.poller.poll(wait_ms))
 
     def create_listener(self) -> Socket:
         """Return a ROUTER that is polled, but not bound yet."""
@@ -184,6 +171,7 @@ class Sockets:
 
     def write_frame(self, socket: Socket, frame: bytes) -> bool:
         """Send *frame*; return False if the socket cannot take it now."""
+        self.poller.used.add(socket)
         try:
             send_part(socket, frame)
         except zmq.Again:

@@ -99,6 +99,11 @@ class TcpSocket:
                 return any(ioctl(self.fileno(), TIOCOUTQ, bytes(4)))
         return False
 
+    def set_first_wait(self, seconds: float) -> None:
+        """Set how long compiled code, which does not use `recv`, waits for a reply."""
+        with suppress(OSError):  # The next request notices a broken connection.
+            _set_timeout(self._socket, seconds, network.SO_RCVTIMEO)
+
     def send(self, frame: bytes, flags: int = 0) -> None:
         """Send a frame. What the peer does not take in time is left for `recv` to send.
 

@@ -207,6 +207,7 @@ class WebServer(Process):
         if setup.server == "gunicorn":
             return [*common, f"--bind=unix:{self.stem}.sock", "day_shop:wsgi"]
         options = "--lifespan=off", "--no-access-log", "--ws=none"
+        options += ("--timeout-worker-healthcheck=60",)  # The machine may be busy.
         return [*common, f"--uds={self.stem}.sock", *options, "day_shop:asgi"]
 
     def list_workers(self) -> list[int]:

@@ -37,7 +37,7 @@ from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from meshcache.testing.simulator import Seat
-from tests.engine.world import Loader
+from tests.engine.world import REST_SECONDS, Loader
 from tests.writes import (
     CACHES,
     REFUSED,
@@ -696,8 +696,10 @@ class History:
         self.simulator.worsen(*[self.nodes(self.hosts())] * 2, LOSSY)
         self.work(3.0)
 
-    def suffer(self, fault: str) -> None:
+    def suffer(self, fault: str, *, is_rested: bool = False) -> None:
         """Go through one fault under traffic, and check everything after recovery."""
+        if is_rested:
+            self.simulator.advance(REST_SECONDS)
         print(f"{self.simulator.now:6.2f}: {fault}, {self.hosts()}")
         for key in self.keys:
             if key.busy_until != NEVER or not key.writer.running:
@@ -729,4 +731,4 @@ class History:
         for fault in self.rng.sample(FAULTS, faults):
             if len(self.hosts()) < MIN_HOSTS:
                 self.suffer("join")
-            self.suffer(fault)
+            self.suffer(fault, is_rested=self.simulator.seed % 6 < 3)

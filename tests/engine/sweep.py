@@ -53,7 +53,7 @@ from meshcache.sets import both
 from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
-from tests.engine.world import World, simulated_runtime
+from tests.engine.world import REST_SECONDS, World, simulated_runtime
 
 CHANGES = (
     "join",
@@ -362,7 +362,7 @@ class Scene:
         )
 
     def play(self):
-        """Yield at each step of the change, and once after it."""
+        """Yield at each step of the change, after it, and after a quiet spell."""
         seen, end = set(), self.simulator.now + 60
         changed_at, protected = self.simulator.now, set[Key]()
         while not self.is_done():
@@ -376,6 +376,9 @@ class Scene:
             if self.simulator.now > end:
                 raise InvariantBroken("the change has not ended within a minute")
         self.first_failure, self.alone, self.cut_off_at = None, [], {}
+        yield
+        self.work(REST_SECONDS, CALM_RATE)
+        self.work(0.1, BUSY_RATE)
         yield
 
     def check_holders(self, protected: set[Key]) -> set[Key]:

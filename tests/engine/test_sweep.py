@@ -80,7 +80,9 @@ def test_a_dead_writers_delete_reaches_the_backup_of_a_restarted_host(world):
 
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene = Scene(world, "return", 1)
-    assert len([*scene.play()]) > 1
+    steps = scene.play()
+    while not scene.is_done():
+        next(steps)
 
     scene.suffer("host-2", "kill")
 

@@ -25,6 +25,7 @@ from unittest.mock import patch
 
 from meshcache import Cache, clock
 from meshcache.config import Config
+from meshcache.engine.cluster.calm import REST_DELAY
 from meshcache.engine.effects import (
     Changed,
     Complete,
@@ -45,6 +46,7 @@ from meshcache.operations.loads import single as loads
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import (
     CallLoader,
+    PostRequest,
     SendRequests,
     WaitForBatch,
     WaitForLease,
@@ -114,6 +116,10 @@ def _yield_step(_runtime: Runtime, step: Any) -> Generator[Any, Any, Any]:
 def _start_detached(runtime: Runtime, operation: Any) -> None:
     world, seat = runtime._driver.world, runtime._driver.seat
     world._later(seat, 0.0, lambda: world.begin(seat.index, lambda _: operation))
+
+
+REST_SECONDS = REST_DELAY + 4
+"""A quiet spell after which the nodes are calm, and leave out their usual checks."""
 
 
 def _resume(parts: list[PeerRequest], _deadline: float) -> Generator[float, None, Any]:
@@ -533,6 +539,9 @@ class World:
             case CallLoader():
                 done = partial(finish, seconds=getattr(step.loader, "seconds", 0.0))
                 self._drive(seat, _call_loader(step), done, context.copy())
+            case PostRequest(part):
+                self._ask_host(seat, part, self._now(seat) + 1, lambda _items: None)
+                finish(True)
             case SendRequests():
                 self._ask_hosts(seat, step, finish)
             case _:

@@ -12,6 +12,7 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
+from meshcache.engine.cluster.calm import REST_DELAY
 from tests.fleet.faults import FAULTS, NEED_A_FIREWALL, NEED_BACKUPS
 from tests.fleet.firewall import enter_namespace
 from tests.fleet.fleet import Fleet, NoRecovery
@@ -19,6 +20,8 @@ from tests.fleet.history import read_history
 from tests.fleet.rules import OUTBOX_SECONDS, check, find_splits, list_reads
 
 WARM_UP_SECONDS = 3.0
+QUIET_SHARE = 0.25
+"""So many faults follow a quiet spell, and meet nodes that are calm."""
 
 
 class Run(NamedTuple):
@@ -71,6 +74,8 @@ def drive_fleet(run, fleet, folder):
     fleet.record_usage()
     end, kinds = monotonic() + run.seconds, choose_faults(run, fleet)
     while monotonic() < end and (some := [*islice(kinds, 1 + run.replicas)]):
+        if fleet.rng.random() < QUIET_SHARE:
+            time.sleep(REST_DELAY + 3)
         inject_faults(fleet, some)
     time.sleep(OUTBOX_SECONDS + 1)
     fleet.record_census()

@@ -215,6 +215,11 @@ def watch() -> None:
     meshcache.node().subscribe(_see)
 
 
+def doze_for(seconds: float) -> None:
+    """Have the discovery thread sleep so long, once it has had no news."""
+    meshcache.node()._runner._discovery._max_sleep = seconds
+
+
 def _see(change: meshcache.Changed) -> None:
     seen.append(
         {

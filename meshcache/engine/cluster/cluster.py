@@ -7,6 +7,7 @@ from typing import Final, final, get_args
 
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
+from meshcache.engine.cluster.calm import Calm
 from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.joining import Joining, Probation
 from meshcache.engine.cluster.liveness import Liveness
@@ -15,7 +16,7 @@ from meshcache.engine.cluster.ports import DataPorts
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.cluster.silences import Silences
 from meshcache.engine.cluster.upstreams import Upstreams
-from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
+from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch, Signal
 from meshcache.engine.ops import GetTables, TableDigests, Ticket
 from meshcache.engine.partitions.manager import PartitionManager
@@ -115,12 +116,15 @@ class Cluster:
         self.hosts: Final = Hosts(
             *parts, joining=self.joining, probation=self.probation
         )
+        self.calm: Final = Calm(context, manager, peers, self.probation)
+        self.member_changed.connect(self.calm.record_change)
         self._tables = TableComparison(context, peers, self.router, self.calls)
         if founder or announces_serving(context.me.node_id):  # A job needs few hosts.
             self.router.hosts_met.connect(self.upstreams.connect_early)
         self.router.recomputed.connect(self.hosts.reconcile)
         self._register(dispatch)
-        context.repeat(HEARTBEAT_INTERVAL, self._run_heartbeat)
+        context.heartbeat.append(self._run_heartbeat)
+        context.start_heartbeat(lambda: self.swim.next_round_at)
 
     def _register(self, dispatch: Dispatch) -> None:
         for kind in get_args(Control):
@@ -323,13 +327,17 @@ class Cluster:
         self.apply(self.swim.suspect(peer.member.address, self._context.now))
 
     def _run_heartbeat(self) -> None:
+        self.calm.update()
         for peer in self.peers:
             if peer.avoided and peer.member.state is State.ALIVE:
                 # Only a few peers ping this node, so do not wait for a ping.
                 self._tables.probe(peer)
         self.liveness.expire()
         self.silences.renew()
-        self.hosts.reconcile()
+        if self.calm.skips_checks:
+            self.hosts.checking.emit()
+        else:
+            self.hosts.reconcile()
         self.joining.check_seeds()
         self.upstreams.retry_closed_ports()
         self.ports.report_closed()

@@ -93,7 +93,7 @@ class Withdrawal:
         cluster.hosts.checking.connect(self._follow_siblings)
         cluster.hosts.checking.connect(self._read_table)
         dispatch.on_request(CheckHealth, self._serve)
-        context.repeat(HEARTBEAT_INTERVAL, self._run_heartbeat)
+        context.heartbeat.append(self._run_heartbeat)
 
     def _read_table(self) -> None:
         table, context = self._store.backups, self._context

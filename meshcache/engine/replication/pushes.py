@@ -3,9 +3,11 @@
 Writers send most changes to the backup themselves. The owner only *checks* those, at
 intervals: it sends their keys and versions, and then the values that the backup lacks.
 
-Any other change is *unsent*: a loader's result, or a write that does not wait. Whoever
-stores one counts it in `Shared.unsent`, and the owner pushes at once. A writer that
-learns only afterwards that it cannot send its change asks the owner for a push.
+So does the caller of a loader, if the owner is calm and the value is small.
+
+Any other change is *unsent*, such as a write that does not wait. Whoever stores one
+counts it in `Shared.unsent`, and the owner pushes at once. A writer that learns only
+afterwards that it cannot send its change asks the owner for a push.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from meshcache.store.layout import MAX_UNSENT
 from meshcache.store.store import Store
 from meshcache.wire.replication import RequestPush
 
-MIN_CHECK_INTERVAL: Final = 5.0
+MIN_CHECK_INTERVAL: Final = 10.0
 MAX_CHECK_INTERVAL: Final = 20.0
 """Below the default `link_idle`, so that a check needs no new connection."""
 

@@ -10,6 +10,9 @@ where one failure explains their silence (`Ownership.needs_witness`). Its own ve
 do not end that need, until a witness has the same list of hosts, or until it has been
 alone for `witness_timeout`. It then serves as one side of a split, and needs a witness
 again as soon as it lists another host.
+
+A calm host (`engine.cluster.calm`) says in each reply to a `REPLICATE` that it is a
+witness. So a host whose callers write steadily never has to ask.
 """
 
 from __future__ import annotations

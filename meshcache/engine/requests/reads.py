@@ -19,7 +19,7 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import SerializationError
-from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.hashing import PARTITION_SHIFT, key_hash, partition_of
 from meshcache.model import store_of
 from meshcache.store.backups import BackupState
 from meshcache.store.changes import (
@@ -33,11 +33,12 @@ from meshcache.store.changes import (
 from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
 from meshcache.store.partitions import State, state_of
+from meshcache.store.partitions import State as PartitionState
 from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.remote_leases import record_holder
-from meshcache.store.segment import Segment, look_in_segment
+from meshcache.store.segment import Code, Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.messages import Change, LoadLease, Status, Verb
@@ -87,6 +88,7 @@ from meshcache.wire.requests import (
     encode_note,
     encode_renewal,
     encode_reply,
+    encode_stores,
     status_item,
 )
 
@@ -427,8 +429,14 @@ class RequestHandler:
             return
         times = now + seconds if seconds else 0.0, *self._clock(now)
         outcome = encode_outcome(VALUE, key, value)
-        steps = self._store.finish(lease, key, hashed, value, *times, outcome)
-        if _try_now(steps) is not None:
+        store = self._store
+        is_posted = bool(seconds) and store.may_post(key, value, now)
+        end = value, *times, outcome
+        code = _try_now(store.finish(lease, key, hashed, *end, is_posted=is_posted))
+        if code is not None and is_posted and code >= Code.VERSION:
+            hosts = store.backups.list_awaited(partition_of(hashed))
+            yield HIT, encode_stores(hosts), code, 0, NEVER
+        elif code is not None:
             yield HIT, b"", 0, 0, NEVER
 
     def _fail(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
@@ -490,8 +498,20 @@ class RequestHandler:
             yield LATE, b"", 0, 0, now
             return
         clock, is_late = self._clock(now), now > deadline
-        steps = accept_changes(self._store, owner, changes, clock, is_late=is_late)
-        yield _try_now(steps) or BUSY, b"", 0, 0, now
+        store = self._store
+        steps = accept_changes(store, owner, changes, clock, is_late=is_late)
+        status, row = _try_now(steps) or BUSY, store.backups.find_row(owner)
+        states = {
+            store.shared.get_state(partition_of(key_hash(c.key))) for c in changes
+        }
+        is_witness = (
+            status == HIT
+            and not is_late
+            and states == {PartitionState.BACKUP}
+            and not (row and row.is_dead)
+            and store.backups.is_calm(now)
+        )
+        yield status, b"", 0, is_witness, now
 
     def _invalidate(
         self, _: Route, request: Request, now: float

@@ -14,7 +14,7 @@ from collections import deque
 from typing import Final, final
 
 from meshcache.engine.cluster.cluster import Cluster
-from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
+from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.store import Store
@@ -40,7 +40,7 @@ class UseReports:
         self.noted: Final = deque[int](maxlen=MAX_REPORTED_READS)
         self._reported_at = context.now
         dispatch.on_message(KeysRead, lambda _, read: store.count_reads(read.hashes))
-        context.repeat(HEARTBEAT_INTERVAL, self._report)
+        context.heartbeat.append(self._report)
 
     def _report(self) -> None:
         routes, noted = self._cluster.router.routes.host_ids, self.noted

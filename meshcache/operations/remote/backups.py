@@ -16,7 +16,11 @@ from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias, cast
 
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.config.timers import MAX_BACKUP_DELAY
+from meshcache.config.timers import (
+    CONFIRMATION_SECONDS,
+    MAX_BACKUP_DELAY,
+    find_first_wait,
+)
 from meshcache.engine import ops
 from meshcache.engine.cluster.peers import PATIENCE_SHARE, record_time, translate_time
 from meshcache.engine.cluster.upstreams import Upstream
@@ -30,7 +34,7 @@ from meshcache.operations.remote.retry import (
     find_patience,
     split_batches,
 )
-from meshcache.operations.steps import SendRequests, Steps
+from meshcache.operations.steps import PostRequest, SendRequests, Steps, try_now
 from meshcache.results import ExecutedWrite, ReadResult, Tier
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import Clock, WriteResult
@@ -53,6 +57,7 @@ _GONE: Final = -2
 _SILENT: Final = -3
 """Statuses without a reply: the node lives; it has failed; its whole host has."""
 
+Waited: TypeAlias = Sequence[PeerRequest]
 _Path: TypeAlias = tuple[int, int]
 """The store ids of an owner and of one of its backup hosts."""
 _Groups: TypeAlias = dict[_Path, list[ExecutedWrite]]
@@ -86,8 +91,9 @@ def update_backups(
     doubtful: set[bytes],
     *,
     are_conditional: bool,
+    waited: float = 0.0,
 ) -> Steps[None]:
-    """Send writes to their backups.
+    """Send writes to their backups, for which the caller may have *waited* already.
 
     A key is added to *doubtful* if its owner has failed before that was done. For
     writes that *are_conditional*, this host has failed too if it is cut off.
@@ -106,11 +112,80 @@ def update_backups(
             continue
         for host in each.hosts or ():
             groups.setdefault((each.owner, host), []).append(each)
-    yield from _send_or_skip(runtime, groups, doubtful, are_conditional=are_conditional)
+    yield from _send_or_skip(
+        runtime, groups, doubtful, monotonic() - waited, are_conditional=are_conditional
+    )
     if unread or doubtful:
         leave_to_stream(
             runtime, [w for w in writes if w.must_read or w.key in doubtful]
         )
+
+
+def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
+    """Send a write to its backup on this thread, if that has nothing unusual to it.
+
+    Returns:
+        the request that it has waited for, if any; None unless the backup has the
+        write. `update_backups` may then send it again.
+    """
+    _add_own_backup(runtime, (write,))
+    if not write.version or write.must_read or len(write.hosts or ()) != 1:
+        return None
+    host, now = cast("Sequence[int]", write.hosts)[0], monotonic()
+    if host == runtime.store.shared.host:
+        steps = _accept_here(runtime, write.owner, [write.make_change(now)], [write])
+        return () if try_now(steps) == HIT else None
+    if (part := _build_single(runtime, write, host)) is None:
+        return None
+    timeout = find_first_wait(runtime.config.request_timeout)
+    (reply,) = runtime.connections.exchange((part,), now + timeout)
+    if not reply or reply[0][0] != HIT:
+        return None
+    _record_witness(runtime, write.owner, reply[0], now)
+    return (part,)
+
+
+def post_to_backups(runtime: Runtime, load: ExecutedWrite) -> Steps[None]:
+    """Send a loader's result to its backups, without waiting for any of them.
+
+    If a backup then refuses it, the owner's next check brings it there.
+    """
+    for host in load.hosts or ():
+        if host == runtime.store.shared.host:
+            changes = [load.make_change(monotonic())]
+            is_sent = try_now(_accept_here(runtime, load.owner, changes, [load])) == HIT
+        else:
+            part = _build_single(runtime, load, host)
+            is_sent = part is not None and (yield PostRequest(part))
+        if not is_sent:
+            leave_to_stream(runtime, [load])
+            if host != runtime.store.shared.host:  # For the next time.
+                lacking = (host_id_of(host),)
+                runtime.notify(ops.SelectUpstreams(lacking, 0.0, is_for_backups=True))
+
+
+def _build_single(
+    runtime: Runtime, write: ExecutedWrite, host: int
+) -> PeerRequest | None:
+    """Return the request for a write, if its backup host is known to be at hand."""
+    upstream = runtime.upstreams.by_host.get(host_id_of(host))
+    if upstream is None or upstream.gone or upstream.peer.clock is None:
+        return None
+    if runtime.is_silent(host):
+        return None
+    change = requests.encode_change(write.make_change(monotonic()))
+    return _build_request(runtime, upstream, [write], [change])
+
+
+def _record_witness(
+    runtime: Runtime, owner: int, reply: requests.ReplyItem, sent_at: float
+) -> None:
+    """Take a backup's reply for a witness of this host, if it says as much."""
+    table, (status, _, _, is_witness, _) = runtime.store.backups, reply
+    is_mine = owner == runtime.store.shared.host
+    if status == HIT and is_witness and is_mine and not table.unconfirmed_loss:
+        until_ms = int((sent_at + CONFIRMATION_SECONDS) * 1000)
+        table.witnessed_until_ms = max(table.witnessed_until_ms, until_ms)
 
 
 def leave_to_stream(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:
@@ -124,10 +199,15 @@ def leave_to_stream(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:
 
 
 def _send_or_skip(
-    runtime: Runtime, groups: _Groups, doubtful: set[bytes], *, are_conditional: bool
+    runtime: Runtime,
+    groups: _Groups,
+    doubtful: set[bytes],
+    started: float,
+    *,
+    are_conditional: bool,
 ) -> Steps[None]:
     """Send each group until its host has it, or its owner lets it skip that host."""
-    started, failed_at, timeout = monotonic(), NEVER, runtime.config.request_timeout
+    failed_at, timeout = NEVER, runtime.config.request_timeout
     refusals, busy_until = dict[_Path, int](), find_busy_deadline(runtime)
     while groups and (
         statuses := (yield from _replicate(runtime, groups, refusals, started))
@@ -223,11 +303,13 @@ def _replicate(
         strings = [requests.encode_change(w.make_change(monotonic())) for w in writes]
         batches += ((path, strings[each]) for each in split_batches(config, strings))
     size = sum(len(string) for _, strings in batches for string in strings)
-    transfer, paused = size / MIN_BYTES_PER_SECOND, 0.0
+    transfer, paused, waited = size / MIN_BYTES_PER_SECOND, 0.0, monotonic() - since
+    waited = waited if waited < config.request_timeout / 2 else 0.0  # A short attempt.
     until = find_busy_deadline(runtime) + transfer
     while batches:
         # The waits double, so that a slow host gets few repetitions.
-        seconds = max(config.request_timeout, monotonic() - since) + transfer
+        seconds = max(config.request_timeout - waited, monotonic() - since) + transfer
+        waited = 0.0
         attempt = _send_batches(runtime, groups, batches, seconds, until)
         statuses, left = (yield from attempt), []
         has_time = monotonic() < until and not runtime.closed
@@ -235,8 +317,8 @@ def _replicate(
             if status in {BUSY, LATE}:
                 refusals[path] = status
             # The time that a busy host takes to refuse does not count against it.
-            waited = paused if status == BUSY else monotonic() - since
-            if has_time and _is_worth_retrying(status, waited / config.request_timeout):
+            tried = paused if status == BUSY else monotonic() - since
+            if has_time and _is_worth_retrying(status, tried / config.request_timeout):
                 left.append((path, strings))
             elif status != HIT and failed.get(path) != AWAY:
                 failed[path] = status
@@ -293,7 +375,8 @@ def _send_batches(
             statuses[index] = yield from _accept_here(runtime, owner, changes, writes)
         elif host in hosts and (up := runtime.upstreams.by_host.get(host_id_of(host))):
             parts[index] = _build_request(runtime, up, writes, strings)
-    until = min(monotonic() + seconds, until)
+    sent_at = monotonic()
+    until = min(sent_at + seconds, until)
     replies = (yield SendRequests([*parts.values()], until)) if parts else ()
     for (index, part), reply in zip(parts.items(), replies, strict=True):
         upstream = cast("Upstream", part.upstream)
@@ -301,6 +384,7 @@ def _send_batches(
             statuses[index] = _GONE if upstream.gone else _UNANSWERED
             continue
         statuses[index], _, _, _, their_time = reply[0]
+        _record_witness(runtime, batches[index][0][0], reply[0], sent_at)
         if statuses[index] == LATE:
             record_time(upstream.peer, their_time, monotonic())
     return statuses

@@ -14,8 +14,10 @@ from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import Selected, SelectLoader
 from meshcache.errors import SerializationError
+from meshcache.hashing import key_hash
 from meshcache.model import host_id_of
 from meshcache.operations.lookups import Keys
+from meshcache.operations.remote.backups import post_to_backups
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import (
     Lookup,
@@ -32,6 +34,7 @@ from meshcache.operations.steps import SendRequests, Steps
 from meshcache.results import (
     UNSHARED_LOAD,
     Busy,
+    ExecutedWrite,
     Granted,
     LoadFailed,
     LoadKey,
@@ -60,6 +63,7 @@ from meshcache.wire.requests import (
     TIMED_OUT,
     ReplyItem,
     decode_lease,
+    decode_stores,
     encode_fill,
     encode_lease,
     encode_lease_request,
@@ -138,7 +142,11 @@ def fill_remote(
         upstream, FILL, (encode_fill(granted.lease, seconds), key, value)
     )
     timeout = runtime.config.request_timeout + len(value) / MIN_BYTES_PER_SECOND
-    (items,) = yield SendRequests([part], monotonic() + timeout)
+    (items,) = yield SendRequests([part], (now := monotonic()) + timeout)
+    if items and (version := items[0][2]):
+        place = key, key_hash(key), granted.store, decode_stores(items[0][1])
+        load = ExecutedWrite(*place, version, value, now + seconds, written_at=now)
+        yield from post_to_backups(runtime, load)
     return bool(items)
 
 

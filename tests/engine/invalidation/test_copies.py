@@ -393,7 +393,7 @@ def test_a_slow_reader_loses_its_copies_until_it_recovers(
     world, monkeypatch, was_always_slow
 ):
     if was_always_slow:  # Its first round trip has set a generous limit.
-        monkeypatch.setattr("meshcache.engine.cluster.upstreams.MIN_PATIENCE", 0.4)
+        monkeypatch.setattr("meshcache.engine.cluster.upstreams.SEARCH_STEP", 0.4)
     mesh = fill(world(), 3, 3)
     mesh.simulator.advance(1.5)
     mesh.simulator.slow(2, 0.1)

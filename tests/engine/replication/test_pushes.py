@@ -26,7 +26,7 @@ def mesh(world):
     call(mesh, "host-0", "aset_many", dict.fromkeys(KEYS, "old"))
     before = count_messages(mesh)
     mesh.simulator.advance_until(
-        lambda: (count_messages(mesh) - before)["BackupApplied"] >= 6, within=10
+        lambda: (count_messages(mesh) - before)["BackupApplied"] >= 6, within=20
     )
     mesh.simulator.advance(0.2)
     return mesh
@@ -146,7 +146,7 @@ def test_a_batch_is_checked_only_if_that_saves_work(size, records, unsent, is_ch
     assert is_checked == is_worth_checking(size, records, unsent)
 
 
-@pytest.mark.parametrize(("hosts", "seconds"), [(1, 5), (5, 5), (12, 12), (60, 20)])
+@pytest.mark.parametrize(("hosts", "seconds"), [(1, 10), (5, 10), (12, 12), (60, 20)])
 def test_the_backup_hosts_are_checked_in_turn(hosts, seconds):
     checked_at, intervals = {bytes([n]): -99.0 for n in range(hosts)}, []
 

@@ -1,0 +1,156 @@
+"""A node without news does little, and what it leaves out changes no answer."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import count
+
+import pytest
+
+from meshcache.codec.keys import full_key
+from meshcache.config.timers import CONFIRMATION_SECONDS
+from meshcache.engine.engine import Engine
+from meshcache.errors import PeerUnavailable
+from meshcache.model import State
+from meshcache.wire.requests import MAX_POSTED_BYTES
+from tests.engine.calls import bind, call, count_messages, start
+from tests.engine.world import REST_SECONDS
+
+pytestmark = pytest.mark.slow
+
+HOSTS = "host-0", "host-1", "host-2"
+
+
+@pytest.fixture
+def wakeups(monkeypatch):
+    """Return the moments at which each engine has had an input."""
+    moments: dict[Engine, set[float]] = {}
+
+    def record(name):
+        method = getattr(Engine, name)
+
+        def recorded(engine, *arguments):
+            if name != "tick" or engine.deadline() <= arguments[-1]:
+                moments.setdefault(engine, set()).add(arguments[-1])
+            return method(engine, *arguments)
+
+        monkeypatch.setattr(Engine, name, recorded)
+
+    for name in ("tick", "receive", "request", "serve", "on_store_changed"):
+        record(name)
+    return moments
+
+
+def rest(world, **settings):
+    mesh = start(world, replicas=1, **settings)
+    for host in HOSTS:
+        call(mesh, host, "aset_many", dict.fromkeys(range(30), 0))
+    mesh.simulator.advance(REST_SECONDS)
+    return mesh
+
+
+def find_key(mesh, host, numbers):
+    return next(n for n in numbers if mesh.host_of(full_key(b"c\0", n)[0]) == host)
+
+
+def read_stores(mesh, key):
+    """Return the version and the value of a key in each store that has it."""
+    full, now = full_key(b"c\0", key)[0], mesh.simulator.now
+    clocks = {seat.host: seat.clock for seat in mesh.simulator.running()}
+    found = (
+        mesh.places[host].store.get_any_state(full, now + clock)
+        for host, clock in clocks.items()
+    )
+    return [(entry.version, entry.value) for entry in found if entry]
+
+
+@pytest.mark.parametrize("traffic", ["none", "aset", "aincr", "aget_or_load"])
+def test_a_calm_node_wakes_only_for_its_probe_and_a_rare_check(world, wakeups, traffic):
+    mesh, seconds = rest(world), 20
+    arguments = {"aset": [1], "aincr": [], "aget_or_load": [lambda: 1]}.get(traffic)
+    wakeups.clear()
+
+    for number in range(100, 100 + 8 * seconds):
+        for host in HOSTS if arguments is not None else ():
+            operation = bind(mesh, traffic, (host, number), *arguments)
+            mesh.begin(mesh.node_on(host), operation)
+        mesh.simulator.advance(1 / 8)
+
+    # Its heartbeat with its probe, the answer to that, and another node's probe.
+    assert 3 <= sum(map(len, wakeups.values())) / len(HOSTS) / seconds <= 5
+
+
+@pytest.mark.parametrize("owner", HOSTS)
+@pytest.mark.parametrize("size", [10, MAX_POSTED_BYTES + 1])
+def test_a_loaded_value_is_in_its_backup_at_once(world, owner, size):
+    mesh = rest(world)
+    key = find_key(mesh, owner, count(100))
+
+    call(mesh, "host-0", "aget_or_load", key, lambda: bytes(size))
+    mesh.simulator.advance(0.05)
+
+    first, second = read_stores(mesh, key)
+    assert first == second
+
+
+def test_the_caller_of_a_loader_does_not_wait_for_a_silent_backup(world):
+    mesh, numbers = rest(world), count(100)
+    keys = [find_key(mesh, host, numbers) for host in HOSTS[:2] * 5]
+    mesh.simulator.pause(mesh.node_on("host-2"), 2.0)
+    began = mesh.simulator.now
+
+    for key in keys:
+        assert 1 == call(mesh, "host-0", "aget_or_load", key, lambda: 1)
+
+    assert mesh.simulator.now - began < 0.1
+
+
+def test_loads_are_pushed_while_a_host_has_the_previous_release(world):
+    mesh = world(replicas=1)
+    mesh.revisions["host-2"] = 5
+    mesh.start(3, hosts=3)
+    mesh.simulator.advance(REST_SECONDS)
+    before = count_messages(mesh)
+
+    call(mesh, "host-1", "aget_or_load", find_key(mesh, "host-0", count()), lambda: 1)
+    mesh.simulator.advance(0.05)
+
+    assert (count_messages(mesh) - before)["PushVersioned"]
+
+
+def count_asking(mesh, key) -> Counter[str]:
+    """Return the messages of three seconds in which host-0 keeps counting."""
+    before = count_messages(mesh)
+    for _ in range(30):
+        call(mesh, "host-0", "aincr", key)
+        mesh.simulator.advance(0.1)
+    return count_messages(mesh) - before
+
+
+def test_a_backup_is_a_witness_only_while_it_suspects_nobody(world):
+    mesh = rest(world)
+    key = find_key(mesh, "host-0", count(100))
+    assert 1 == count_asking(mesh, key)["AskWitness"]
+
+    worker = mesh.add_worker("host-1")
+    mesh.simulator.advance(2.0)
+    mesh.simulator.crash(worker.index, silent=True)
+    others = [seat.machine for seat in mesh.simulator.running()]
+    mesh.simulator.advance_until(
+        lambda: all(State.SUSPECT in {m.state for m in o.members()} for o in others),
+        within=10.0,
+    )
+
+    assert count_asking(mesh, key)["AskWitness"] >= 2
+
+
+def test_a_host_that_is_cut_off_while_calm_stops_counting(world):
+    mesh = rest(world, outage_timeout=0)
+    key = find_key(mesh, "host-0", count(100))
+    count_asking(mesh, key)
+
+    mesh.simulator.partition([0], [1, 2])
+    mesh.simulator.advance(CONFIRMATION_SECONDS)
+
+    with pytest.raises(PeerUnavailable, match="cannot be reached"):
+        call(mesh, "host-0", "aincr", key)
