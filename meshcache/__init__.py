@@ -35,6 +35,7 @@ from meshcache.errors import (
     SerializationError,
     ValueTooLarge,
 )
+from meshcache.lifecycle.default import stop
 from meshcache.membership.core import Changed
 from meshcache.memoized.handles import AsyncMemoized, CacheInfo, Memoized
 from meshcache.memoized.identity.fingerprint import Identity
@@ -45,7 +46,6 @@ from meshcache.operations.entry import CacheEntry
 from meshcache.operations.loads.hooks import around_loads
 from meshcache.operations.lock import Lock
 from meshcache.redaction import show_keys
-from meshcache.runtime.default import stop
 from meshcache.runtime.loading.chain import tag
 from meshcache.runtime.loading.context import carry_state
 

@@ -19,7 +19,7 @@ from meshcache.integrations.django_checks import (
 from meshcache.integrations.django_options import (
     open_reserving_caches,
 )
-from meshcache.runtime.default import start_with_worker
+from meshcache.lifecycle.default import start_with_worker
 
 
 class MeshCacheConfig(AppConfig):

@@ -35,6 +35,7 @@ from meshcache.config.gateways import is_for_clients
 from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
 from meshcache.hashing import key_hash
+from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.memoized.batches import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.memoized.function import memoized
 from meshcache.memoized.handles import (
@@ -91,7 +92,6 @@ from meshcache.operations.writes import (
 )
 from meshcache.redaction import redact_key
 from meshcache.results import LoadKey, Unreached
-from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime

@@ -39,6 +39,16 @@ from meshcache.engine.ops import (
 )
 from meshcache.errors import ConfigError, NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
+from meshcache.lifecycle import default
+from meshcache.lifecycle.attached import Attached
+from meshcache.lifecycle.events import MAX_QUEUED, Callback
+from meshcache.lifecycle.lifecycle import (
+    Lifecycle,
+    NodeState,
+    running,
+)
+from meshcache.lifecycle.readiness import has_joined, is_settled
+from meshcache.lifecycle.servers import is_uwsgi_master
 from meshcache.memoized.monitor import FunctionMonitor
 from meshcache.model import Member, NodeId, State
 from meshcache.operations.entry import find_stored
@@ -47,17 +57,7 @@ from meshcache.operations.steps import run
 from meshcache.placement.table import Table
 from meshcache.redaction import hide_locals
 from meshcache.results import ReadResult, Tier
-from meshcache.runtime import default
-from meshcache.runtime.attached import Attached
-from meshcache.runtime.events import MAX_QUEUED, Callback
-from meshcache.runtime.lifecycle import (
-    Lifecycle,
-    NodeState,
-    running,
-)
-from meshcache.runtime.readiness import has_joined, is_settled
 from meshcache.runtime.runtime import Runtime
-from meshcache.runtime.servers import is_uwsgi_master
 
 __all__ = [
     "STOP_TIMEOUT",

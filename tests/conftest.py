@@ -21,7 +21,7 @@ from hypothesis import settings
 
 import meshcache
 from meshcache.logs import flush_logs
-from meshcache.transport.threads import STACK_NAME
+from meshcache.threads import STACK_NAME
 from tests.selection import has_only_slow_tests, mark_release_tests
 
 PATIENCE = 10.0

@@ -19,7 +19,7 @@ import pytest
 
 import meshcache
 import meshcache.testing
-from meshcache.runtime.lifecycle import STOP_TIMEOUT
+from meshcache.lifecycle.lifecycle import STOP_TIMEOUT
 
 DOCS = Path(__file__).parents[1] / "docs"
 PAGES = DOCS / "reference/api.md", DOCS / "internals/simulator.md"

@@ -28,6 +28,7 @@ from meshcache.cli.options import (
 from meshcache.cli.output import escape, print_figures, print_records, print_table
 from meshcache.cli.session import open_observer
 from meshcache.hashing import PARTITIONS
+from meshcache.lifecycle.stats.sections import DEPRECATED_STATS, SECTIONS
 from meshcache.model import Member
 from meshcache.runtime.metrics.calls import collect_slow_calls
 from meshcache.runtime.metrics.figures import (
@@ -39,7 +40,6 @@ from meshcache.runtime.metrics.figures import (
     shorten_name,
 )
 from meshcache.runtime.metrics.replication import describe_progress, read_progress
-from meshcache.runtime.metrics.sections import DEPRECATED_STATS, SECTIONS
 
 _HOST_COLUMNS: Final = (
     *("host", "zone", "address", "state", "role", "workers", "partitions", "share"),

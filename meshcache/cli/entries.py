@@ -39,6 +39,7 @@ from meshcache.errors import KeyRefused, PeerUnavailable, SerializationError
 from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash, strip_variant
 from meshcache.host.lingering import find_lingering
 from meshcache.host.stores import remove_idle_stores
+from meshcache.lifecycle.stores import store_path
 from meshcache.model import UNSET
 from meshcache.nodes import Node
 from meshcache.operations import invalidations, writes
@@ -51,7 +52,6 @@ from meshcache.operations.ttl import Ttl
 from meshcache.redaction import redact_hash
 from meshcache.runtime.metrics.figures import is_in_use, shorten_name
 from meshcache.runtime.runtime import Runtime
-from meshcache.runtime.stores import store_path
 from meshcache.store.listing import ALL_KEYS
 from meshcache.transport.keys import ClusterKey
 

@@ -11,7 +11,7 @@ import click
 from meshcache.cli.output import escape
 from meshcache.config.units import seconds
 from meshcache.errors import ConfigError, MeshCacheError
-from meshcache.runtime.runners import describe_extension
+from meshcache.lifecycle.runners import describe_extension
 
 Command: TypeAlias = Callable[..., None]
 

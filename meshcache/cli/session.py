@@ -20,9 +20,9 @@ from meshcache.config.runtime_dir import is_secure, list_directories
 from meshcache.discovery.directory import Directory
 from meshcache.errors import ConfigError
 from meshcache.host.lingering import find_lingering
+from meshcache.lifecycle.runners import create_runner
+from meshcache.lifecycle.stores import store_path
 from meshcache.nodes import Node, NodeState
-from meshcache.runtime.runners import create_runner
-from meshcache.runtime.stores import store_path
 
 _POLL_INTERVAL: Final = 0.02
 _MAX_NAMED_CLUSTERS: Final = 10

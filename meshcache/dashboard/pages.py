@@ -25,7 +25,7 @@ from meshcache.dashboard.history import RETENTION, MetricHistory
 from meshcache.errors import NodeClosed
 from meshcache.logs import Logger
 from meshcache.nodes import Node, NodeState
-from meshcache.transport.threads import start_thread
+from meshcache.threads import start_thread
 
 _PAGE: Final = Path(__file__).with_name("page.html")
 _FORWARDED: Final = frozenset({"forwarded", "x-forwarded-for", "x-real-ip", "via"})

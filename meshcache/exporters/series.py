@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshcache.counters import Metric
+from meshcache.lifecycle.stats.sections import READS, SECTIONS
 from meshcache.runtime.metrics.figures import CacheFigures
-from meshcache.runtime.metrics.sections import READS, SECTIONS
 
 __all__ = ["CALLS_MEANING", "Series", "list_series"]
 

@@ -22,9 +22,9 @@ from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.forks import delay_forks
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.gateways.parsing import Parser, ProtocolError, Request
+from meshcache.lifecycle.gateways import ClientCounters
 from meshcache.logs import Logger
 from meshcache.operations.steps import Step, Steps, arun
-from meshcache.runtime.gateways import ClientCounters
 
 MAX_CLIENTS: Final = 10_000
 

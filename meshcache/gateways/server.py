@@ -16,11 +16,11 @@ from meshcache.config.runtime_dir import list_directories
 from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection, create_context
 from meshcache.gateways.port import BACKLOG, Port
+from meshcache.lifecycle.gateways import ClientCounters
+from meshcache.lifecycle.sockets import close_inherited
 from meshcache.logs import Logger, defer_logs
 from meshcache.nodes import Node
-from meshcache.runtime.gateways import ClientCounters
-from meshcache.runtime.sockets import close_inherited
-from meshcache.transport.threads import allocate_lock, start_thread
+from meshcache.threads import allocate_lock, start_thread
 
 _START_TIMEOUT: Final = 10.0
 

@@ -35,9 +35,9 @@ from meshcache.integrations.responses.rules import (
     Send,
 )
 from meshcache.integrations.responses.status import CacheStatus
+from meshcache.lifecycle.default import stop_with_worker
 from meshcache.nodes import start
 from meshcache.redaction import hide_locals
-from meshcache.runtime.default import stop_with_worker
 
 __all__ = ["MAX_BODY", "ResponseCache", "cached", "lifespan"]
 

@@ -15,7 +15,7 @@ from meshcache.integrations.framework_settings import (
     describe_unread,
     log_unread,
 )
-from meshcache.runtime.default import find_config
+from meshcache.lifecycle.default import find_config
 
 __all__ = [
     "check_migrating_aliases",

@@ -29,6 +29,7 @@ from meshcache.clock import monotonic
 from meshcache.codec.forms import Form, TooManyKeys, split_key
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import VARIANT_BYTES, strip_variant
+from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
 from meshcache.memoized.arguments import Binder, Signature
 from meshcache.memoized.usage import Usage, decode_usage, get_place
@@ -40,7 +41,6 @@ from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
 from meshcache.operations.writes import delete_many, write
 from meshcache.results import UNANSWERED, Unreached
-from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import Change, Status, Verb, When

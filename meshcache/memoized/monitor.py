@@ -7,16 +7,16 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import monotonic
+from meshcache.lifecycle.attached import Attached
+from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.logs import Logger
 from meshcache.memoized.aliases import Aliases, list_aliases
 from meshcache.memoized.identity.splits import SplitMonitor
 from meshcache.model import Member
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
-from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.runtime import Runtime
-from meshcache.transport.threads import start_thread
+from meshcache.threads import start_thread
 
 MIN_CHECK_INTERVAL: Final = 2.0
 MAX_CHECK_INTERVAL: Final = 300.0

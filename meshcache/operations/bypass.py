@@ -14,7 +14,7 @@ from typing import Final, final
 from weakref import WeakSet
 
 from meshcache.forks import watch_forks
-from meshcache.runtime.attached import Attached
+from meshcache.lifecycle.attached import Attached
 
 
 @final

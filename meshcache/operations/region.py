@@ -36,17 +36,17 @@ from meshcache.errors import (
 from meshcache.hashing import (
     key_hash,
 )
+from meshcache.lifecycle import default
+from meshcache.lifecycle.lifecycle import Lifecycle
+from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
 from meshcache.model import UNSET
 from meshcache.operations.bypass import is_bypassed, must_unbind
 from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy, limit_tags
 from meshcache.operations.ttl import Ttl, checked_entry_ttl
 from meshcache.redaction import redact_key
-from meshcache.runtime import default
-from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.loading.loaders import Loaded, Loader
 from meshcache.runtime.metrics.counters import ReadCounters
-from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.near import NearEntry, NearShelf
 from meshcache.store.reserves import renew_reservations

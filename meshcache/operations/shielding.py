@@ -36,7 +36,7 @@ from meshcache.operations.steps import SendRequests, Step, Steps, arun, run
 from meshcache.operations.timing import Subject
 from meshcache.runtime.detached import DetachedWrite, record_silence
 from meshcache.runtime.runtime import Runtime
-from meshcache.transport.threads import is_patched
+from meshcache.threads import is_patched
 from meshcache.wire.messages import Verb
 
 Result = TypeVar("Result")

@@ -32,6 +32,7 @@ from meshcache.errors import (
     ValueTooLarge,
 )
 from meshcache.hashing import key_hash
+from meshcache.lifecycle.lifecycle import NodeState
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
 from meshcache.operations.outbox import (
@@ -70,7 +71,6 @@ from meshcache.redaction import redact_key
 from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
 from meshcache.runtime.detached import is_dropping, record_silence
-from meshcache.runtime.lifecycle import NodeState
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import (
     DONE,

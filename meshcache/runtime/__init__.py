@@ -1,1 +1,1 @@
-"""A node's threads and lifecycle: startup, I/O, fork and shutdown."""
+"""What operations use of a running node: its store, client, loaders and counters."""

@@ -17,7 +17,7 @@ from meshcache.engine.ops import Done
 from meshcache.results import Unreached
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket
 from meshcache.store.store import TAG_BATCH
-from meshcache.transport.threads import is_patched
+from meshcache.threads import is_patched
 
 CALLS_PER_RECORD: Final = 4
 """More would fill the filter of a record's closure, which then stops other loads."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
-from meshcache.transport.threads import CooperativeLock, start_thread
+from meshcache.threads import CooperativeLock, start_thread
 
 if TYPE_CHECKING:
     import asyncio

@@ -63,7 +63,7 @@ from meshcache.store.coherence.tables import Header
 from meshcache.store.near import Near
 from meshcache.store.outcomes import ABANDONED
 from meshcache.store.segment import Code
-from meshcache.transport.threads import is_patched
+from meshcache.threads import is_patched
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Publish
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, final
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Closed, Outcome
 from meshcache.logs import Logger
-from meshcache.transport.threads import (
+from meshcache.threads import (
     SafeCondition,
     allocate_lock,
     await_lock,

@@ -19,10 +19,10 @@ from weakref import WeakSet
 
 from meshcache.clock import monotonic
 from meshcache.config import Keywords
+from meshcache.lifecycle.default import STANDALONE, override
+from meshcache.lifecycle.local import LocalRunner
 from meshcache.nodes import Attached, Node
-from meshcache.runtime.default import STANDALONE, override
-from meshcache.runtime.local import LocalRunner
-from meshcache.transport.threads import STACK_NAME
+from meshcache.threads import STACK_NAME
 
 _SMALL: Final[Keywords] = {"max_bytes": "16MB", "linger": 0}
 _LOAD_TIMEOUT: Final = 1.0

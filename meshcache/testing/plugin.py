@@ -12,11 +12,11 @@ from typing import Any, final
 
 import pytest
 
+from meshcache.lifecycle import default
+from meshcache.lifecycle.attached import Monitor
+from meshcache.lifecycle.lifecycle import Lifecycle, running
 from meshcache.model import State
 from meshcache.nodes import Node
-from meshcache.runtime import default
-from meshcache.runtime.attached import Monitor
-from meshcache.runtime.lifecycle import Lifecycle, running
 from meshcache.runtime.runtime import Runtime
 from meshcache.testing.isolation import isolated
 from meshcache.testing.timetravel import Time, time_travel

@@ -32,6 +32,7 @@ from weakref import WeakKeyDictionary, finalize
 from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.model import PortState
+from meshcache.threads import allocate_lock, is_patched, pause
 from meshcache.transport.interfaces import Upstream
 from meshcache.transport.keys import Keyring
 from meshcache.transport.multiplexing import Slot
@@ -46,7 +47,6 @@ from meshcache.transport.streams import (
     Stream,
 )
 from meshcache.transport.tcp import TcpSocket
-from meshcache.transport.threads import allocate_lock, is_patched, pause
 from meshcache.wire.requests import (
     LEASING_KINDS,
     LOAD,

@@ -17,10 +17,10 @@ import zmq
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.logs import Logger
+from meshcache.threads import start_thread
 from meshcache.transport import monitors
 from meshcache.transport.binding import is_greeted
 from meshcache.transport.sockets import FRAMES_PER_TURN, Plane, Socket, Sockets
-from meshcache.transport.threads import start_thread
 from meshcache.transport.traffic import Arrival
 
 MAX_QUEUED: Final = 64

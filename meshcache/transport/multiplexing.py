@@ -16,8 +16,8 @@ from contextlib import suppress
 from typing import Final, final
 
 from meshcache.clock import monotonic
+from meshcache.threads import allocate_lock
 from meshcache.transport.tcp import TcpSocket
-from meshcache.transport.threads import allocate_lock
 from meshcache.wire.requests import is_keepalive, parse_reply
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, final
 import zmq
 
 from meshcache.clock import SYSTEM_CLOCK
-from meshcache.transport.threads import new_poller
+from meshcache.threads import new_poller
 
 MAX_WAIT: Final = 60.0
 

@@ -16,11 +16,11 @@ from typing import Final, final
 from weakref import ref
 
 from meshcache.clock import NEVER, monotonic
+from meshcache.threads import start_detached
 from meshcache.transport.keys import Keyring
 from meshcache.transport.multiplexing import SharedConnection, Slot
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.tcp import TcpSocket, connect_with_keyring
-from meshcache.transport.threads import start_detached
 
 MAX_BORROWED: Final = 4
 TOTAL_BORROWED: Final = 64

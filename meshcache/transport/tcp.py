@@ -19,6 +19,7 @@ from weakref import WeakSet
 
 from meshcache.config.address import parse
 from meshcache.forks import delay_forks
+from meshcache.threads import wait_for_socket
 from meshcache.transport.binding import resolve_address
 from meshcache.transport.channel import (
     Channel,
@@ -26,7 +27,6 @@ from meshcache.transport.channel import (
     report_handshake_failure,
 )
 from meshcache.transport.keys import Keyring
-from meshcache.transport.threads import wait_for_socket
 
 with suppress(ImportError):  # Windows lacks them.
     from fcntl import ioctl

@@ -25,13 +25,13 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache import native
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.logs import Logger
+from meshcache.threads import new_poller, pause, start_thread
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.identity import create_compiled_context
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.interfaces import RequestHandler
 from meshcache.transport.nonblocking import create_waker, drain, wake
 from meshcache.transport.tcp import TcpSocket, close_in_child
-from meshcache.transport.threads import new_poller, pause, start_thread
 from meshcache.transport.traffic import Traffic
 from meshcache.wire.requests import GOODBYE
 

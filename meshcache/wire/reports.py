@@ -15,7 +15,7 @@ class GetReport(NamedTuple):
 
 
 class Report(NamedTuple):
-    """The reply to `GetReport`: JSON in the format of `runtime.metrics.report`."""
+    """The reply to `GetReport`: JSON in the format of `lifecycle.stats.report`."""
 
     rid: U64
     body: Blob

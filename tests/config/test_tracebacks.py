@@ -48,7 +48,7 @@ def test_an_invalid_variable_shows_no_secret(monkeypatch, name):
     monkeypatch.setenv("MESHCACHE_SECRET", SECRET)
     monkeypatch.setenv(f"MESHCACHE_{name}", "nonsense")
 
-    assert SECRET not in report_failure(meshcache.runtime.default.find_config)
+    assert SECRET not in report_failure(meshcache.lifecycle.default.find_config)
     assert SECRET not in report_failure(Node)
 
 

@@ -38,6 +38,7 @@ from meshcache.engine.engine import Engine
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
+from meshcache.lifecycle.draining import OWNER_TIMEOUT, STALL_TIMEOUT
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, PortState, ProcessKind, make_location, make_node_id
 from meshcache.operations import invalidations, shielding, steps, writes
@@ -55,7 +56,6 @@ from meshcache.operations.steps import (
 from meshcache.operations.timing import Subject
 from meshcache.placement.placement import Placement
 from meshcache.results import LoadKey
-from meshcache.runtime.draining import OWNER_TIMEOUT, STALL_TIMEOUT
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import Clock
 from meshcache.store.layout import SharedHeader

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.runtime.metrics.sections import SECTIONS
+from meshcache.lifecycle.stats.sections import SECTIONS
 from meshcache.testing import isolated
 
 prometheus = pytest.importorskip("prometheus_client")

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from meshcache.runtime.stores import register_project
+from meshcache.lifecycle.stores import register_project
 
 
 @pytest.fixture

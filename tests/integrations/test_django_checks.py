@@ -14,7 +14,7 @@ pytest.importorskip("django")
 from meshcache.config.notices import log_notice
 from meshcache.integrations import django_checks
 from meshcache.integrations.django import MeshCache
-from meshcache.runtime import default
+from meshcache.lifecycle import default
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ import pytest
 import meshcache
 from meshcache.codec.keys import encode_key
 from meshcache.integrations.changes import Dependency, Invalidation, Transaction
+from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.memoized import aliases, usage
 from meshcache.memoized.invalidations import InvalidationBatch
 from meshcache.results import UNANSWERED
-from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.testing import isolated
 
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from meshcache.runtime.discovery import DOZE_SECONDS
+from meshcache.lifecycle.discovery import DOZE_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

@@ -47,7 +47,7 @@ def run(tmp_path, cluster, monkeypatch):
 
 FORK_IN_A_STEP = """
 import hashlib
-from meshcache.runtime.cluster import ClusterRunner
+from meshcache.lifecycle.member import ClusterRunner
 from meshcache.transport import tcp
 
 reached, inside = threading.Event(), []

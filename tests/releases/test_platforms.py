@@ -11,7 +11,7 @@ from click.testing import CliRunner
 import meshcache
 from meshcache import native
 from meshcache.cli import main
-from meshcache.runtime import runners
+from meshcache.lifecycle import runners
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ pytestmark = test_containers.pytestmark
 start, previous = test_containers.start, test_upgrade.previous
 
 HURRY = (
-    "setattr(meshcache.runtime.cluster, 'UNREACHABLE_TIMEOUT', 1), "
+    "setattr(meshcache.lifecycle.member, 'UNREACHABLE_TIMEOUT', 1), "
     "setattr(meshcache.engine.cluster.hosts, 'UNSEEN_HOST_TIMEOUT', 1)"
 )
 

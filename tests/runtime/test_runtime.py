@@ -17,10 +17,10 @@ from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Broadcast
 from meshcache.errors import ConfigError
+from meshcache.lifecycle import member as runners
+from meshcache.lifecycle.member import ClusterRunner
 from meshcache.membership.core import Outbid
 from meshcache.operations.outbox import abandon_writes
-from meshcache.runtime import cluster as runners
-from meshcache.runtime.cluster import ClusterRunner
 from meshcache.wire.messages import Change, Verb
 from tests.conftest import PATIENCE
 from tests.operations.conftest import away
@@ -199,7 +199,7 @@ def test_a_stalled_io_thread_does_not_pass_for_a_finished_handover(
     values = {number: number for number in range(200)}
     leaver.cache("users").set_many(values)
     monkeypatch.setattr("meshcache.runtime.runtime.DEADLINE_GRACE", 0.05)
-    monkeypatch.setattr("meshcache.runtime.draining.OWNER_TIMEOUT", 0.05)
+    monkeypatch.setattr("meshcache.lifecycle.draining.OWNER_TIMEOUT", 0.05)
 
     with ThreadPoolExecutor(1) as pool, stalled_io_thread(leaver):
         stopped = pool.submit(leaver.stop)

@@ -11,7 +11,7 @@ import pytest
 import meshcache
 from meshcache import MISSING, Cache, LoadTimeout, NodeState, NotReady
 from meshcache.engine.ops import Closed, GetTables, TableDigests
-from meshcache.runtime.default import _default, override
+from meshcache.lifecycle.default import _default, override
 from meshcache.testing import isolated
 from tests.discovery.test_directory import list_descriptors
 

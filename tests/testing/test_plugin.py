@@ -114,7 +114,7 @@ def test_what_a_failed_test_stored_is_gone(suite):
 def test_without_being_asked_it_does_nothing(suite):
     result = suite(
         """
-        from meshcache.runtime.default import _default
+        from meshcache.lifecycle.default import _default
         import meshcache
 
         def test_it(request):

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from meshcache import Cache, LoadTimeout, clock
-from meshcache.runtime import default
+from meshcache.lifecycle import default
 from meshcache.testing import isolated, time_travel
 
 REAL_CLOCK = clock.monotonic

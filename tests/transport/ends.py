@@ -5,7 +5,7 @@ import socket
 import time
 
 from meshcache.config.address import parse
-from meshcache.runtime.sockets import _find_sockets
+from meshcache.lifecycle.sockets import _find_sockets
 
 
 def list_accepted(address: str) -> list[int]:

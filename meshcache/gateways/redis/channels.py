@@ -15,11 +15,11 @@ from meshcache.engine.ops import GetTables, TableDigests
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.connection import MAX_OUTPUT_BYTES
 from meshcache.gateways.keyspace import Keyspace
+from meshcache.lifecycle.gateways import ClientCounters
 from meshcache.logs import Logger
 from meshcache.model import NodeId, State
 from meshcache.operations.steps import Steps, arun
 from meshcache.patterns import compile_glob
-from meshcache.runtime.gateways import ClientCounters
 
 _MESSAGE_OVERHEAD_BYTES: Final = 256
 

@@ -35,7 +35,7 @@ from meshcache.integrations.migration.witnesses import Witnesses
 from meshcache.logs import Logger
 from meshcache.operations.region import Region
 from meshcache.runtime.runtime import Runtime
-from meshcache.transport.threads import CooperativeLock
+from meshcache.threads import CooperativeLock
 
 REPORT_INTERVAL: Final = 2.0
 JOB_INTERVAL: Final = 0.25

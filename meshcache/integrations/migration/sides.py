@@ -24,6 +24,7 @@ from meshcache.integrations.keys import escape_glob, find_keys, shorten_key
 from meshcache.integrations.migration.connections import Script
 from meshcache.integrations.migration.stages import MESH, REDIS, Refused
 from meshcache.interrupts import is_interrupt
+from meshcache.lifecycle.readiness import is_settled
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.reads import classify
 from meshcache.operations.remote.reads import read_remote
@@ -32,7 +33,6 @@ from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.operations.writes import write_many
 from meshcache.results import UNANSWERED, ReadResult, Tier, Unreached
-from meshcache.runtime.readiness import is_settled
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Status, Verb
 

@@ -22,10 +22,10 @@ from meshcache.integrations.responses.exchange import (
 )
 from meshcache.integrations.responses.routes import WRAPPER_ATTRIBUTE
 from meshcache.integrations.responses.rules import Headers
+from meshcache.lifecycle.default import start_with_worker
 from meshcache.logs import Logger
 from meshcache.operations.freshness import checked_seconds
 from meshcache.redaction import describe_callable
-from meshcache.runtime.default import start_with_worker
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -19,6 +19,7 @@ from xxhash import xxh3_64_digest, xxh3_128_digest
 from meshcache.clock import monotonic
 from meshcache.codec.retry import is_reproducible
 from meshcache.hashing import VARIANT
+from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.logs import Logger
 from meshcache.memoized.arguments import RECEIVER_NAMES
 from meshcache.memoized.identity.bytecode import summarize_code
@@ -41,7 +42,6 @@ from meshcache.model import Unset
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
 from meshcache.operations.steps import require_asyncio
-from meshcache.runtime.lifecycle import Lifecycle
 
 INSTALLATION: Final = "site-packages"
 """The name under which all installed packages count, whenever the release does."""

@@ -28,7 +28,7 @@ from meshcache.memoized.identity.project import (
     is_release_path,
     list_files,
 )
-from meshcache.transport.threads import allocate_lock
+from meshcache.threads import allocate_lock
 
 FindFolder: TypeAlias = Callable[[], Path | None]
 """Returns a folder that the processes of this host share, if there is one."""

@@ -17,6 +17,8 @@ from typing import Any, Final, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 from meshcache.clock import monotonic
+from meshcache.lifecycle.attached import Attached
+from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.logs import Logger
 from meshcache.memoized.identity.fingerprint import Fingerprint, FunctionIdentity
 from meshcache.model import State
@@ -24,11 +26,9 @@ from meshcache.operations.reads import read
 from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
-from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import Lifecycle
 from meshcache.runtime.runtime import Runtime
+from meshcache.threads import start_thread
 from meshcache.transport.keys import ClusterKey
-from meshcache.transport.threads import start_thread
 from meshcache.wire.messages import Change, Status, Verb, When
 
 RECORD_TTL: Final = 86_400.0

@@ -27,7 +27,7 @@ from meshcache.logs import Logger
 from meshcache.redaction import redact_key
 from meshcache.runtime.loading.context import CallerState
 from meshcache.runtime.loading.loops import Loops, Work, silence_destroy_warning
-from meshcache.transport.threads import (
+from meshcache.threads import (
     is_patched,
     new_future,
     new_queue,

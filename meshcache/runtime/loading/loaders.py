@@ -18,7 +18,7 @@ from meshcache.logs import Logger
 from meshcache.runtime.loading.chain import loading
 from meshcache.runtime.loading.failures import failure_of
 from meshcache.runtime.loading.loops import Loops, Work, silence_destroy_warning
-from meshcache.transport.threads import new_queue, start_thread
+from meshcache.threads import new_queue, start_thread
 from meshcache.wire.messages import LoaderName
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from meshcache.runtime.metrics.shortages import CPU_REMEDY, describe_throttling
 from meshcache.store.coherence.readers import HOST_BITS
 from meshcache.store.coherence.tables import MAX_ROWS
 from meshcache.store.layout import HOSTS
+from meshcache.threads import start_thread
 from meshcache.transport.probes import find_open_port
-from meshcache.transport.threads import start_thread
 
 _QUIET_SECONDS: Final = 60.0
 """Discards of one kind that are closer together than this are one incident."""

@@ -104,6 +104,6 @@ def record_unknown_writes(
     """Record that the histories of *partitions* lack writes from before the restart."""
     absence = clock.now - shared.running_at_ms / 1000
     version = version_at(clock.wall_ns - int(absence * 1e9))
-    # The versions may be ahead of the clock; see runtime/wallclock.py.
+    # The versions may be ahead of the clock; see lifecycle/wallclock.py.
     version = max(version, shared.words[SharedHeader.NEWEST_MARK])
     recovery.lineage.add_gap(partitions, version, _UNKNOWN_STORE)

@@ -6,7 +6,7 @@ import pytest
 
 from meshcache.engine.replication import follower
 from meshcache.hashing import partition_of
-from meshcache.runtime.draining import Drain
+from meshcache.lifecycle.draining import Drain
 from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import KEYS, join, some_copied, values
 

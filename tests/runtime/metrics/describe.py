@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.counters import Metric
+from meshcache.lifecycle.stats.sections import SECTIONS
 from meshcache.runtime.metrics.figures import CacheFigures
-from meshcache.runtime.metrics.sections import SECTIONS
 
 __all__ = ["page"]
 

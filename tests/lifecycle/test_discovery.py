@@ -8,8 +8,8 @@ import pytest
 
 from meshcache.config import Config
 from meshcache.discovery.directory import Directories
+from meshcache.lifecycle import discovery
 from meshcache.model import NodeId
-from meshcache.runtime import discovery
 
 INTERVAL = 0.5
 

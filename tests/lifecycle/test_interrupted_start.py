@@ -9,9 +9,9 @@ from meshcache import Node
 from tests.interrupts import interrupt, trace_points
 
 FILES = (
-    "runtime/lifecycle.py",
-    "runtime/cluster.py",
-    "runtime/discovery.py",
+    "lifecycle/lifecycle.py",
+    "lifecycle/member.py",
+    "lifecycle/discovery.py",
     "stores.py",
 )
 

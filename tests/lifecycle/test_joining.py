@@ -15,7 +15,7 @@ import pytest
 
 from meshcache import Cache, Node, PeerUnavailable, State
 from meshcache.engine.cluster import joining
-from meshcache.runtime import draining
+from meshcache.lifecycle import draining
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -111,7 +111,7 @@ def test_a_short_command_beside_a_worker_does_not_warn_of_its_seeds(reload, capl
 
 SLOW_WORKER = """
 import sys, time, meshcache
-from meshcache.runtime.stores import open_host_store
+from meshcache.lifecycle.stores import open_host_store
 node = meshcache.Node(directory=True)
 open_host_store(node.config)
 print(flush=True)

@@ -32,13 +32,17 @@ from meshcache.host.lingering import list_workers
 from meshcache.host.memory import GrowthAllowance
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
+from meshcache.lifecycle.discovery import DiscoveryThread
+from meshcache.lifecycle.draining import Drain, warn_of_stranded_entries
+from meshcache.lifecycle.driver import Driver
+from meshcache.lifecycle.servers import watcher
+from meshcache.lifecycle.sockets import close_inherited
+from meshcache.lifecycle.stores import open_host_store, remove_stores_of_other_secrets
+from meshcache.lifecycle.wallclock import WallClock
 from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member, PortState, ProcessKind, State
 from meshcache.placement.forecast import have_room
 from meshcache.redaction import use_cluster_key
-from meshcache.runtime.discovery import DiscoveryThread
-from meshcache.runtime.draining import Drain, warn_of_stranded_entries
-from meshcache.runtime.driver import Driver
 from meshcache.runtime.runtime import (
     DEADLINE_GRACE,
     EventCallback,
@@ -47,14 +51,10 @@ from meshcache.runtime.runtime import (
     StoreChanged,
     member_of,
 )
-from meshcache.runtime.servers import watcher
-from meshcache.runtime.sockets import close_inherited
-from meshcache.runtime.stores import open_host_store, remove_stores_of_other_secrets
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
-from meshcache.runtime.wallclock import WallClock
 from meshcache.store.headroom import estimate_max_share
+from meshcache.threads import is_patched, start_detached, start_thread
 from meshcache.transport.tcp import drop_inherited
-from meshcache.transport.threads import is_patched, start_detached, start_thread
 from meshcache.transport.zeromq import ZmqTransport
 
 DRAIN_POLL_INTERVAL: Final = 0.02

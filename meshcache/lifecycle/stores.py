@@ -33,8 +33,8 @@ from meshcache.host.stores import (
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
 from meshcache.store.layout import PAGE, SharedHeader, count_segments
+from meshcache.threads import is_patched
 from meshcache.transport.keys import derive_key
-from meshcache.transport.threads import is_patched
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - its permissions are checked
 

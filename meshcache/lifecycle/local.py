@@ -32,9 +32,9 @@ from meshcache.model import ProcessKind
 from meshcache.runtime.loading.loops import CHECK_INTERVAL, Loops
 from meshcache.runtime.runtime import EventCallback, Post, Runner, Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
+from meshcache.threads import is_patched, start_thread
 from meshcache.transport.connections import Connections
 from meshcache.transport.keys import Keyring
-from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.traffic import InvalidFrames, Traffic
 
 _ADDRESS: Final = "127.0.0.1:0"

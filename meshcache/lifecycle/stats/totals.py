@@ -22,6 +22,8 @@ from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
 from meshcache.host.stores import StoreHandle
 from meshcache.interrupts import call_locked
+from meshcache.lifecycle.stats.sections import PROCESS_COUNTERS
+from meshcache.lifecycle.stores import store_path
 from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.figures import (
@@ -30,12 +32,10 @@ from meshcache.runtime.metrics.figures import (
     merge_counts,
     shorten_name,
 )
-from meshcache.runtime.metrics.sections import PROCESS_COUNTERS
-from meshcache.runtime.stores import store_path
 from meshcache.store.accounts import OTHER_NAME
 from meshcache.store.layout import LAYOUT
 from meshcache.store.store import Store
-from meshcache.transport.threads import pause
+from meshcache.threads import pause
 
 IDENTITY_CACHE: Final = "meshcache.identities"
 """Workers compare their memoized functions in this cache. Figures leave it out."""

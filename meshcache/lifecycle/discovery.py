@@ -35,7 +35,7 @@ from meshcache.discovery.seeds import addresses_of
 from meshcache.errors import ConfigError
 from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member
-from meshcache.transport.threads import allocate_lock, start_thread
+from meshcache.threads import allocate_lock, start_thread
 
 LOOKUP_RETRY_DELAY: Final = 1.0
 """Seconds between lookups of the seeds while the answer is in doubt."""

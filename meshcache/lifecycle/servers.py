@@ -38,9 +38,9 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
 
 from meshcache.config.timers import KILL_MARGIN
 from meshcache.forks import notice_fork
+from meshcache.lifecycle.sockets import is_listening
 from meshcache.logs import Logger
 from meshcache.model import ProcessKind
-from meshcache.runtime.sockets import is_listening
 
 
 class _Phase(Enum):

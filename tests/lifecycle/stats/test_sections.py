@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshcache.lifecycle.stats.sections import DEPRECATED_STATS, SECTIONS
 from meshcache.runtime.metrics.calls import HISTOGRAM_KEYS
-from meshcache.runtime.metrics.sections import DEPRECATED_STATS, SECTIONS
 from tests.runtime.metrics.describe import page
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"

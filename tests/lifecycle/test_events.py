@@ -9,8 +9,8 @@ import pytest
 
 from meshcache import Changed, Member, State
 from meshcache.clock import monotonic
+from meshcache.lifecycle.events import MAX_QUEUED, Events
 from meshcache.model import NodeId
-from meshcache.runtime.events import MAX_QUEUED, Events
 
 
 def change(number: int) -> Changed:

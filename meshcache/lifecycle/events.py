@@ -16,7 +16,7 @@ from meshcache.clock import monotonic
 from meshcache.counters import Counters, counter, gauge
 from meshcache.logs import Logger
 from meshcache.membership.core import Changed
-from meshcache.transport.threads import allocate_lock, start_thread
+from meshcache.threads import allocate_lock, start_thread
 
 MAX_QUEUED: Final = 1024
 """The maximum number of queued changes per subscriber."""

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from meshcache.counters import Counters
 from meshcache.engine.context import EngineCounters
+from meshcache.lifecycle.events import EventCounters
+from meshcache.lifecycle.gateways import ClientCounters
 from meshcache.membership.core import MembershipCounters
-from meshcache.runtime.events import EventCounters
-from meshcache.runtime.gateways import ClientCounters
 from meshcache.runtime.loading.background import RefreshCounters
 from meshcache.runtime.metrics.calls import HISTOGRAM_KEYS, SlowCounters
 from meshcache.runtime.metrics.counters import Outcomes, Tiers

@@ -26,19 +26,19 @@ from meshcache.config.timers import (
 )
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
-from meshcache.logs import Logger
-from meshcache.redaction import hide_locals
-from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import Lifecycle
-from meshcache.runtime.loading.loaders import Loader
-from meshcache.runtime.servers import (
+from meshcache.lifecycle.attached import Attached
+from meshcache.lifecycle.lifecycle import Lifecycle
+from meshcache.lifecycle.servers import (
     IsServing,
     has_network_settings,
     warn_of_abrupt_stop,
     watch_server,
     watcher,
 )
-from meshcache.transport.threads import CooperativeLock, start_greenlet
+from meshcache.logs import Logger
+from meshcache.redaction import hide_locals
+from meshcache.runtime.loading.loaders import Loader
+from meshcache.threads import CooperativeLock, start_greenlet
 from meshcache.wire.messages import LoaderName
 
 _log = Logger("meshcache.node")

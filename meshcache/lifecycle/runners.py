@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Final
 from meshcache import native
 from meshcache.config import Config
 from meshcache.host.locks import SUPPORTED
+from meshcache.lifecycle.local import LocalRunner
+from meshcache.lifecycle.servers import has_sub_interpreters
 from meshcache.logs import Logger
 from meshcache.model import ProcessKind
-from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.runtime import EventCallback, Runner, StoreChanged
-from meshcache.runtime.servers import has_sub_interpreters
 from meshcache.transport.certificates import derive_identity
 
 if TYPE_CHECKING:
-    from meshcache.runtime.cluster import ClusterRunner
+    from meshcache.lifecycle.member import ClusterRunner
 
 _PROCESS_LOCAL: Final = (
     "This platform has no POSIX shared memory, so meshcache caches within this process "
@@ -44,7 +44,7 @@ _log = Logger("meshcache.node")
 def _import_cluster_runner() -> type[ClusterRunner]:
     """Import the modules that need pyzmq, which only one interpreter can load."""
     try:
-        from meshcache.runtime.cluster import ClusterRunner  # noqa: PLC0415
+        from meshcache.lifecycle.member import ClusterRunner  # noqa: PLC0415
     except ImportError as error:
         if "interpreter" in str(error):
             raise ImportError(_OTHER_INTERPRETER) from error

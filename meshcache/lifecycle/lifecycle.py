@@ -33,31 +33,12 @@ from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
-from meshcache.logs import Logger, defer_logs, finish_logs, flush_logs
-from meshcache.model import ProcessKind
-from meshcache.redaction import hide_locals
-from meshcache.runtime.attached import Attached, Monitor
-from meshcache.runtime.events import Events
-from meshcache.runtime.gateways import Gateways
-from meshcache.runtime.loading.loaders import Loader
-from meshcache.runtime.metrics import environment, report
-from meshcache.runtime.metrics.counters import OTHERS, TIERS
-from meshcache.runtime.metrics.figures import compute_figures
-from meshcache.runtime.metrics.incidents import IncidentLog
-from meshcache.runtime.metrics.sections import add_deprecated_stats
-from meshcache.runtime.metrics.totals import (
-    CacheTotals,
-    Sample,
-    TotalsPublisher,
-    add_usage,
-    find_counter_file,
-    read_counts,
-    replace_counters,
-)
-from meshcache.runtime.readiness import Readiness
-from meshcache.runtime.runners import create_runner
-from meshcache.runtime.runtime import EventCallback, Runner, Runtime, StoreChanged
-from meshcache.runtime.servers import (
+from meshcache.lifecycle.attached import Attached, Monitor
+from meshcache.lifecycle.events import Events
+from meshcache.lifecycle.gateways import Gateways
+from meshcache.lifecycle.readiness import Readiness
+from meshcache.lifecycle.runners import create_runner
+from meshcache.lifecycle.servers import (
     find_time_to_stop,
     follow_server,
     hold_off_sigterm,
@@ -71,9 +52,28 @@ from meshcache.runtime.servers import (
     warn_of_late_start,
     watcher,
 )
+from meshcache.lifecycle.stats import environment, report
+from meshcache.lifecycle.stats.sections import add_deprecated_stats
+from meshcache.lifecycle.stats.totals import (
+    CacheTotals,
+    Sample,
+    TotalsPublisher,
+    add_usage,
+    find_counter_file,
+    read_counts,
+    replace_counters,
+)
+from meshcache.logs import Logger, defer_logs, finish_logs, flush_logs
+from meshcache.model import ProcessKind
+from meshcache.redaction import hide_locals
+from meshcache.runtime.loading.loaders import Loader
+from meshcache.runtime.metrics.counters import OTHERS, TIERS
+from meshcache.runtime.metrics.figures import compute_figures
+from meshcache.runtime.metrics.incidents import IncidentLog
+from meshcache.runtime.runtime import EventCallback, Runner, Runtime, StoreChanged
 from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
-from meshcache.transport.threads import CooperativeLock, allocate_lock, start_thread
+from meshcache.threads import CooperativeLock, allocate_lock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
 _log = Logger("meshcache.node")

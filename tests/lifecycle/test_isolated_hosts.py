@@ -17,7 +17,7 @@ import pytest
 from meshcache import Cache, Node
 from meshcache.cli.checks import list_broken_links
 from meshcache.engine.cluster import joining
-from meshcache.runtime import discovery
+from meshcache.lifecycle import discovery
 from meshcache.transport import links
 from meshcache.transport.binding import choose_wildcard, is_greeted
 

@@ -34,7 +34,7 @@ from meshcache.redaction import redact_hash
 from meshcache.runtime.metrics.figures import Counts
 from meshcache.store.near import NearEntry, Read, count_reads
 from meshcache.store.partitions import State, pack, state_of
-from meshcache.transport.threads import allocate_lock
+from meshcache.threads import allocate_lock
 
 SAMPLE_SECONDS: Final = 0.1
 """Seconds for which reads are counted."""

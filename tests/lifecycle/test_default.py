@@ -7,7 +7,7 @@ import pytest
 import meshcache
 from meshcache import Cache, ConfigError, NodeState
 from meshcache.hashing import strip_variant
-from meshcache.runtime.default import _default
+from meshcache.lifecycle.default import _default
 
 
 @pytest.fixture(autouse=True)

@@ -10,9 +10,9 @@ import pytest
 
 import meshcache
 from meshcache.host.counters import MAX_NAMES, CounterFile
+from meshcache.lifecycle.stats.totals import CacheTotals
 from meshcache.runtime.metrics import counters
 from meshcache.runtime.metrics.figures import compute_figures
-from meshcache.runtime.metrics.totals import CacheTotals
 
 
 @pytest.fixture

@@ -1,0 +1,1 @@
+"""A node's life: its start, its threads, forks and shutdown."""
