@@ -140,7 +140,8 @@ class Membership:
         0.01,
         3600,
         "The interval between scans of the same-host discovery directory.",
-        "It bounds how long the exit of a sibling process goes unnoticed.",
+        "After 10s without news, scans are 10s apart, and the exit of a sibling "
+        "process is noticed by its connection.",
     )
     forget_after: float = seconds(
         86_400.0,
