@@ -31,7 +31,7 @@ INTERNAL = {
     *("after_fork_in_child", "attach", "await_successor", "catch_up", "copy_with"),
     *("count_anew", "find_store_folder", "register", "renew", "start_lazily"),
     *("stop_at_exit", "Node.release", "waits_for_backups", "reports_health"),
-    *("dates_backlogs", "starts_with_worker"),
+    *("dates_backlogs", "starts_with_worker", "backs_up_loads"),
 }
 """Methods that only meshcache calls. They keep working, because they were released."""
 
