@@ -133,7 +133,9 @@ class Connections:
         pool = self._pool
         try:
             is_usual = parts and not (self._greenlets or parts[0].kind in WAITING_KINDS)
-            if is_usual and (
+            # Compiled code knows no deadline, and sleeps through the whole first wait.
+            has_time = deadline - monotonic() >= pool.first_wait - POLL_INTERVAL
+            if (is_usual and has_time) and (
                 replies := _exchange_at_once(parts, pool.idle, self._numbers)
             ):
                 if pool.closed:  # It may have missed the borrowed connections.
@@ -148,17 +150,23 @@ class Connections:
     def post(self, part: PeerRequest) -> bool:
         """Send a small request without blocking; return whether that was possible.
 
-        Nobody waits for its reply, which the connection's next user skips.
+        Nobody waits for its reply, which the connection's next user skips. That may be
+        the next post: an event loop reads only the connections that it keeps.
         """
         try:
             self._send(part, 1)
-            if (in_flight := part.in_flight) is None:
+            if part.in_flight is None:
                 return False
+            with suppress(BlockingIOError):
+                return bool(self._receive(part, 1))
+            used = part.in_flight[0]
+            socket = used.connection.socket if isinstance(used, Slot) else used
+            is_sent = not (isinstance(socket, TcpSocket) and socket.channel.unsent)
             self._end(part, is_usable=True)
         except BaseException:
             self.stop_waiting([part])
             raise
-        return not (isinstance(in_flight[0], TcpSocket) and in_flight[0].channel.unsent)
+        return is_sent
 
     def _exchange_slowly(
         self, parts: Sequence[PeerRequest], deadline: float

@@ -13,7 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -598,3 +598,44 @@ def test_connections_that_never_deliver_are_limited_in_number_and_time(
         mine.sweep(())
 
     until(lambda: not owner.callers)
+
+
+def test_the_replies_to_posts_do_not_pile_up(node, until):
+    caller, owner = node(), node()
+    connections = connections_of(caller)
+    connections.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+
+    for count in range(2, 22):
+        assert connections.post(owner.part(b"k"))
+        until(lambda count=count: len(owner.asked) == count)
+
+    unread = 0
+    for each in connections._pool.idle[owner.upstream.address]:
+        with suppress(BlockingIOError):
+            while each.recv(1):
+                unread += 1
+    assert unread <= 2
+
+
+def test_a_post_to_a_node_that_has_closed_is_not_reported_as_sent(node):
+    caller, owner = node(), Node()
+    connections = connections_of(caller)
+    try:
+        connections.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+    finally:
+        owner.close()
+
+    assert not connections.post(owner.part(b"k"))
+
+
+def test_a_deadline_before_the_end_of_the_first_wait_holds(node):
+    caller, owner, has_ended = node(), node(), threading.Event()
+    connections = connections_of(caller)
+    connections._pool.first_wait = 60.0
+    connections.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+    owner.before = lambda: has_ended.wait(PATIENCE)
+
+    replies = connections.exchange([owner.part(b"k")], monotonic() + 0.01)
+    has_ended.set()
+
+    assert [None] == [*replies]
