@@ -93,6 +93,7 @@ class Calm:
             and all(m.state is State.ALIVE and m.backs_up_loads for m in members)
             and shared.is_opened
             and not (shared.is_handing_over or shared.is_restarting)
+            and not any(self._manager.ownership.review())
             and not (table.unconfirmed_loss or table.withdraw_reason)
             and context.now < shared.trusted_until
             and context.woke_at <= self._doubted_at

@@ -106,6 +106,12 @@ class RestartCheck:
         self._is_asking = False
         cluster.hosts.current.connect(self._check)
         cluster.member_gone.connect(self._check_death)
+        context.heartbeat.append(self._check_at_rest)
+
+    def _check_at_rest(self) -> None:
+        """Keep the time of a stop exact, as each second of absence can cost entries."""
+        if self._cluster.calm.skips_checks and not self._context.leaving:
+            self._check()
 
     def _check(self) -> None:
         if not self._shared.is_restarting:

@@ -9,9 +9,11 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import CONFIRMATION_SECONDS
+from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.engine.engine import Engine
 from meshcache.errors import PeerUnavailable
 from meshcache.model import State
+from meshcache.store.layout import CLOSED, LEAVING_BIT
 from meshcache.wire.requests import MAX_POSTED_BYTES
 from tests.engine.calls import bind, call, count_messages, start
 from tests.engine.world import REST_SECONDS
@@ -77,7 +79,9 @@ def test_a_calm_node_wakes_only_for_its_probe_and_a_rare_check(world, wakeups, t
         mesh.simulator.advance(1 / 8)
 
     # Its heartbeat with its probe, the answer to that, and another node's probe.
-    assert 3 <= sum(map(len, wakeups.values())) / len(HOSTS) / seconds <= 5
+    # A count also asks for a witness after each second without a write of its own key.
+    most = 5.5 if traffic == "aincr" else 5
+    assert 3 <= sum(map(len, wakeups.values())) / len(HOSTS) / seconds <= most
 
 
 @pytest.mark.parametrize("owner", HOSTS)
@@ -154,3 +158,28 @@ def test_a_host_that_is_cut_off_while_calm_stops_counting(world):
 
     with pytest.raises(PeerUnavailable, match="cannot be reached"):
         call(mesh, "host-0", "aincr", key)
+
+
+def test_a_resting_host_records_that_it_runs_at_each_heartbeat(world):
+    mesh = rest(world)
+    seat = next(iter(mesh.simulator.running()))
+    shared = mesh.places[seat.host].store.shared
+
+    for _ in range(4):
+        mesh.simulator.advance(HEARTBEAT_INTERVAL)
+        age = mesh.simulator.now + seat.clock - shared.running_at_ms / 1000
+        assert age <= 1.1 * HEARTBEAT_INTERVAL
+
+
+def test_a_host_does_not_rest_while_a_partition_is_leaving_it(world):
+    mesh = rest(world)
+    store = mesh.places["host-0"].store
+    seat = next(s for s in mesh.simulator.running() if s.host == "host-0")
+    ledger = mesh.runtime(seat).recovery.ledger
+    partition = store.shared.floors.tolist().index(CLOSED)
+
+    store.shared.floors[partition] = LEAVING_BIT  # As after a handover has stalled.
+    ledger.mark_stranded(partition)
+    mesh.simulator.advance(1.1 * HEARTBEAT_INTERVAL)
+
+    assert not ledger.is_stranded(partition)
