@@ -241,13 +241,16 @@ class ClusterRunner(Runner):
         elif (now := monotonic()) >= self._urgency_check_at:
             self._urgency_check_at = now + URGENCY_CHECK_INTERVAL
             sibling = self._discovery.next_sibling
+            # Both of these also do work, so no other reason may skip them.
+            is_linked = sibling is None or self._transport.keep_link(sibling)
             if (
-                not (sibling is None or self._transport.keep_link(sibling))
+                self.needs_housekeeping()
+                or not is_linked
                 or self._unreached_at != NEVER
                 or self._silent_since
                 or self._clock.has_stepped()
                 or self._transport.connections.has_closed_loop()
-                or self.needs_housekeeping()
+                or any(map(has_cap, self._handle.store.headers))
             ):
                 self._discovery.stir()
 

@@ -1,0 +1,48 @@
+"""The I/O thread watches for what cannot wait while the discovery thread dozes."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from meshcache.lifecycle import discovery, lifecycle, member
+from meshcache.lifecycle.wallclock import WallClock
+from tests.conftest import PATIENCE
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_late_uvicorn_is_noticed_while_something_else_is_urgent(
+    make_node, monkeypatch
+):
+    monkeypatch.setattr(WallClock, "has_stepped", lambda _self: True)
+    make_node()
+    noticed = threading.Event()
+
+    monkeypatch.setattr(lifecycle, "stop_with_uvicorn", lambda _stop: noticed.set())
+
+    assert noticed.wait(PATIENCE)
+
+
+def test_a_store_that_finds_no_memory_ends_the_doze(make_node, monkeypatch, until):
+    monkeypatch.setattr(discovery, "DOZE_SECONDS", 0.0)
+    node = make_node(directory_interval=0.01)
+    node._runner.needs_housekeeping = lambda: False
+    thread = node._runner._discovery
+    thread._max_sleep = 3600.0
+    tried = threading.Event()
+
+    def is_asleep():
+        before = rounds[0]
+        return not tried.wait(0.3) and thread._is_dozing and rounds[0] == before
+
+    def count_round():
+        rounds[0] += 1
+
+    rounds, node._runner.on_housekeeping = [0], count_round
+    until(is_asleep)
+    node._runner.on_housekeeping = tried.set
+    monkeypatch.setattr(member, "has_cap", lambda _header: True)
+
+    assert tried.wait(PATIENCE)
