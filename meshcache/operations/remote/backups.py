@@ -41,6 +41,7 @@ from meshcache.store.changes import Clock, WriteResult
 from meshcache.store.partitions import State as PartitionState
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.store import LockUnavailable
+from meshcache.transport.connections import MAX_SMALL_BYTES
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
 from meshcache.wire.messages import Change
@@ -135,6 +136,8 @@ def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
     if host == runtime.store.shared.host:
         steps = _accept_here(runtime, write.owner, [write.make_change(now)], [write])
         return () if try_now(steps) == HIT else None
+    if len(write.value or b"") > MAX_SMALL_BYTES:  # The wait allows for no transfer.
+        return None
     if (part := _build_single(runtime, write, host)) is None:
         return None
     timeout = find_first_wait(runtime.config.request_timeout)

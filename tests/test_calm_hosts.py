@@ -1,0 +1,92 @@
+"""Between calm hosts, a thread's write reaches its backup without any engine."""
+
+from __future__ import annotations
+
+import random
+from itertools import count
+from time import monotonic
+
+import pytest
+
+from meshcache.engine.cluster import calm
+from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.engine.replication.witnesses import Witnesses
+from meshcache.operations.remote import backups
+from meshcache.transport.connections import MAX_SMALL_BYTES
+from tests.test_replicas import find_roles, read_replica
+
+pytestmark = pytest.mark.slow
+
+WRITES = {
+    "set": lambda cache, key: cache.set(key, 7),
+    "incr": lambda cache, key: cache.incr(key, 7),
+    "get_or_load": lambda cache, key: cache.get_or_load(key, lambda: 7),
+}
+
+
+@pytest.fixture(scope="module")
+def hosts(make_standing):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(calm, "CALM_DELAY", 0.0)
+        # The most that the store accepts, so that a late heartbeat ends no calm.
+        patch.setattr(calm, "CALM_SECONDS", 1.99)
+        yield make_standing(*3 * [{"host_lane": False, "replicas": 1}])
+
+
+def get_table(node):
+    return node.cache("any").region.bind().store.backups
+
+
+@pytest.fixture
+def roles(hosts, name, until, monkeypatch):
+    """The nodes by their roles for "key", all calm, and with no stream of backups."""
+    for node in hosts:  # Each connects to the others.
+        for key in ["key", *range(20)]:
+            node.cache(name).set(key, 0)
+    found = find_roles(hosts, name, "key", until)
+    hosts[0].cache(name).delete("key")
+    monkeypatch.setattr(BackupSender, "_advance", lambda *_: None)
+    until(lambda: all(get_table(node).is_calm(monotonic()) for node in hosts))
+    return found
+
+
+@pytest.mark.parametrize("writer", ["owner", "backup", "third"])
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_the_caller_brings_its_value_to_the_backup(roles, name, until, write, writer):
+    write(roles[writer].cache(name), "key")
+
+    if write is WRITES["get_or_load"]:  # It does not wait for the backup.
+        until(lambda: read_replica(roles["backup"], name, "key"))
+    kept, backed_up = (read_replica(roles[r], name, "key") for r in ("owner", "backup"))
+    assert 7 == roles["owner"].cache(name).get("key")
+    assert (kept.version, kept.value) == (backed_up.version, backed_up.value)
+    assert kept.expires == pytest.approx(backed_up.expires, abs=5)
+
+
+@pytest.mark.parametrize("write", ["set", "incr"])
+def test_the_reply_of_the_backup_stands_for_a_witness(roles, name, monkeypatch, write):
+    cache, table = roles["owner"].cache(name), get_table(roles["owner"])
+    monkeypatch.setattr(backups, "CONFIRMATION_SECONDS", 3600)
+    monkeypatch.setattr(Witnesses, "_find", lambda _self, done: done())
+    # Nobody is asked, so the first count needs an earlier confirmation.
+    table.witnessed_until_ms = first = int(1000 * (monotonic() + 60))
+    try:
+        WRITES[write](cache, "key")
+
+        assert table.witnessed_until_ms > first
+        assert 8 == cache.incr("key")
+    finally:
+        table.witnessed_until_ms = 0
+
+
+def test_a_large_value_is_not_cut_off_and_sent_again(roles, name, monkeypatch):
+    build, sent = backups._build_request, count()
+    monkeypatch.setattr(backups, "find_first_wait", lambda _timeout: 0.0)
+    monkeypatch.setattr(
+        backups, "_build_request", lambda *given: (next(sent), build(*given))[1]
+    )
+
+    roles["owner"].cache(name).set("key", random.randbytes(8 * MAX_SMALL_BYTES))
+
+    assert 1 == next(sent)
+    assert read_replica(roles["backup"], name, "key")
