@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import random
-from itertools import count
 from time import monotonic
 
 import pytest
 
+from meshcache.config.timers import THROTTLED_SECONDS
 from meshcache.engine.cluster import calm
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.replication.witnesses import Witnesses
 from meshcache.operations.remote import backups
-from meshcache.transport.connections import MAX_SMALL_BYTES
+from meshcache.transport.connections import MAX_SMALL_BYTES, Connections
+from meshcache.wire.requests import REPLICATE
 from tests.test_replicas import find_roles, read_replica
 
 pytestmark = pytest.mark.slow
@@ -37,6 +38,14 @@ def get_table(node):
     return node.cache("any").region.bind().store.backups
 
 
+def is_ready(node):
+    """Return whether a node is calm, and has all that the short routes need."""
+    runtime = node.cache("any").region.bind()
+    upstreams = [*runtime.upstreams.by_host.values()]
+    has_clocks = all(each.peer.clock is not None for each in upstreams)
+    return has_clocks and runtime.complete and get_table(node).is_calm(monotonic())
+
+
 @pytest.fixture
 def roles(hosts, name, until, monkeypatch):
     """The nodes by their roles for "key", all calm, and with no stream of backups."""
@@ -45,8 +54,8 @@ def roles(hosts, name, until, monkeypatch):
             node.cache(name).set(key, 0)
     found = find_roles(hosts, name, "key", until)
     hosts[0].cache(name).delete("key")
+    until(lambda: all(map(is_ready, hosts)))
     monkeypatch.setattr(BackupSender, "_advance", lambda *_: None)
-    until(lambda: all(get_table(node).is_calm(monotonic()) for node in hosts))
     return found
 
 
@@ -80,13 +89,16 @@ def test_the_reply_of_the_backup_stands_for_a_witness(roles, name, monkeypatch, 
 
 
 def test_a_large_value_is_not_cut_off_and_sent_again(roles, name, monkeypatch):
-    build, sent = backups._build_request, count()
-    monkeypatch.setattr(backups, "find_first_wait", lambda _timeout: 0.0)
-    monkeypatch.setattr(
-        backups, "_build_request", lambda *given: (next(sent), build(*given))[1]
-    )
+    exchange, sent = Connections.exchange, []
+
+    def exchange_slowly(connections, parts, deadline):
+        sent.extend(part for part in parts if part.kind == REPLICATE)
+        is_cut_off = sent and deadline <= monotonic() + THROTTLED_SECONDS
+        return [None] if is_cut_off else exchange(connections, parts, deadline)
+
+    monkeypatch.setattr(Connections, "exchange", exchange_slowly)
 
     roles["owner"].cache(name).set("key", random.randbytes(8 * MAX_SMALL_BYTES))
 
-    assert 1 == next(sent)
+    assert 1 == len(sent)
     assert read_replica(roles["backup"], name, "key")

@@ -9,6 +9,8 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import CONFIRMATION_SECONDS
+from meshcache.engine.cluster.calm import SAFETY_NET_BEATS
+from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.engine.engine import Engine
 from meshcache.errors import PeerUnavailable
@@ -114,9 +116,11 @@ def test_loads_are_pushed_while_a_host_has_the_previous_release(world):
     mesh.revisions["host-2"] = 5
     mesh.start(3, hosts=3)
     mesh.simulator.advance(REST_SECONDS)
-    before = count_messages(mesh)
+    call(mesh, "host-1", "aset_many", dict.fromkeys(range(30), 0))  # It connects.
+    mesh.simulator.advance(0.5)
+    before, key = count_messages(mesh), find_key(mesh, "host-0", count(100))
 
-    call(mesh, "host-1", "aget_or_load", find_key(mesh, "host-0", count()), lambda: 1)
+    call(mesh, "host-1", "aget_or_load", key, lambda: 1)
     mesh.simulator.advance(0.05)
 
     assert (count_messages(mesh) - before)["PushVersioned"]
@@ -183,3 +187,12 @@ def test_a_host_does_not_rest_while_a_partition_is_leaving_it(world):
     mesh.simulator.advance(1.1 * HEARTBEAT_INTERVAL)
 
     assert not ledger.is_stranded(partition)
+
+
+def test_a_resting_node_runs_its_safety_net_at_every_tenth_beat(world, monkeypatch):
+    mesh, checks = rest(world), []
+    monkeypatch.setattr(Hosts, "reconcile", lambda hosts: checks.extend([hosts]))
+
+    mesh.simulator.advance(2 * SAFETY_NET_BEATS * HEARTBEAT_INTERVAL)
+
+    assert [2] * len(HOSTS) == [*Counter(checks).values()]
