@@ -55,6 +55,10 @@ def roles(hosts, name, until, monkeypatch):
     found = find_roles(hosts, name, "key", until)
     hosts[0].cache(name).delete("key")
     until(lambda: all(map(is_ready, hosts)))
+    region = found["owner"].cache(name).region
+    _, hashed = region.locate_key(runtime := region.bind(), "key")
+    # Just after a handover, any host may have a copy, which takes the general route.
+    until(lambda: not runtime.store.readers.find_holders(hashed, monotonic()))
     monkeypatch.setattr(BackupSender, "_advance", lambda *_: None)
     return found
 
