@@ -3,7 +3,7 @@
     python tests/benchmarks/bench_busiest_hour.py [--quick] [--json] [--plot FILE]
         [--caches plain backups redis] [--worker sync|threads|gevent|asyncio]
         [--threads 8] [--hosts 3] [--cores 0.25] [--rates 15 30 45 60 90]
-        [--seconds 15] [--logs FOLDER]
+        [--seconds 15] [--round-trip-ms 0] [--page-ms 20] [--logs FOLDER]
 
 Hosts are network namespaces with a CPU limit; that needs root, iproute2 and cgroups.
 Each runs the shop of `tests/hosts` on two workers: Django under gunicorn, or FastAPI
@@ -94,6 +94,9 @@ class LimitedSite(Site):
         super().__init__(stack, count, cache, options.logs and options.logs / cache)
         self.web_hosts = self.hosts[: options.hosts]
         self._options = options
+        self._environment["SHOP_PAGE_MS"] = str(options.page_ms)
+        if seconds := options.round_trip_ms / 1000:
+            stack.enter_context(self.lab.network.delayed(self.hosts, seconds))
         self._groups = {
             host: stack.enter_context(closing(CpuGroup(f"host{host}")))
             for host in self.hosts
@@ -287,6 +290,8 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     add("--cores", type=number, default=0.25, help="the CPU limit of a host")
     add("--rates", nargs="+", type=number, help="pages offered a second")
     add("--seconds", type=number, default=15.0, help="of each rate")
+    add("--round-trip-ms", type=float, default=0.0, help="added between all hosts")
+    add("--page-ms", type=number, default=20.0, help="the CPU time of a page")
     parser.set_defaults(rates=[15, 30, 45, 60, 90])
     if parser.parse_args(arguments).quick:
         parser.set_defaults(caches=["backups", "redis"], hosts=2)

@@ -12,7 +12,10 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Self
 
 __all__ = ["Network", "why_not"]
@@ -111,6 +114,27 @@ class Network:
         """Connect hosts to a switch: to the one, or "there", to the other."""
         for host in hosts:
             _ip("-n", self._hub, "link", "set", f"p{host}", "master", switch)
+
+    @contextmanager
+    def delayed(self, hosts: Sequence[int], round_trip: float) -> Iterator[None]:
+        """Make a round trip between *hosts*, which are 1 and up, so much longer."""
+        commands = "".join(
+            f"tuntap add t{host} mode tap\n"
+            f"link add b{host} type bridge\n"
+            f"link set t{host} master b{host} up\n"
+            f"link set p{host} master b{host}\n"
+            f"link set b{host} up\n"
+            for host in hosts
+        )
+        _ip("-n", self._hub, "-batch", "-", commands=commands)
+        script = Path(__file__).with_name("slow_switch.py")
+        command = [IP, "netns", "exec", self._hub, sys.executable, script]
+        command += [str(round_trip / 2), *(f"t{host}" for host in hosts)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(command, **pipes) as switch:
+            if not switch.stdout.readline():
+                raise RuntimeError("the switch has not started")
+            yield
 
     def close(self) -> None:
         """Remove everything. The processes on the hosts must have ended."""

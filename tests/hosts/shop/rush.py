@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 SESSIONS = [f"visitor{number:08}" for number in range(3000)]
@@ -10,7 +11,7 @@ POPULAR_FRAGMENTS = [f"popular{rank}" for rank in range(500)]
 TTL = 3600
 LOAD_SECONDS = 0.03
 QUERY_SECONDS = 0.005
-RENDER_SECONDS = 0.02
+RENDER_SECONDS = float(os.environ.get("SHOP_PAGE_MS", "20")) / 1000
 
 
 def render_page() -> None:
