@@ -152,7 +152,7 @@ def seeds() -> list[bytes]:
     key, cold, lease = b"c\0key", b"c\0cold", m.LoadLease(0, 1, 2**57)
     terms, item = (
         r.encode_lease_request(b"caller", 0.05, (5,)),
-        m.Item(key, b"\x7f", 9000, 1),
+        m.Change(key, b"\x7f", 9000, 1),
     )
     changes = [r.encode_change(item), r.encode_change(item._replace(when=m.When.SAME))]
     failure = Failure("KeyError", "message", "traceback", b"")

@@ -10,6 +10,7 @@ import pytest
 
 from meshcache.runtime import detached
 from meshcache.transport import connections
+from meshcache.wire.requests import REPLICATE, WRITE
 
 anyio = pytest.importorskip("anyio")
 
@@ -142,7 +143,7 @@ def test_a_signal_that_interrupts_the_wait_leaves_the_write_running(
     receive, signals = connections.Connections._receive, []
 
     def interrupt(self, part, flags):
-        if part.is_resumable and not flags and signals:
+        if part.kind in {WRITE, REPLICATE} and not flags and signals:
             raise signals.pop()
         return receive(self, part, flags)
 
