@@ -264,6 +264,7 @@ class BackupTable:
 
     def track_hosts(self, listed: Collection[int]) -> None:
         """Give each listed host a row. Requires the lock of the shared part."""
+        self.calm_until_ms = 0  # A sibling may not know yet that a host has returned.
         for store in listed:
             row = self.add_row(store, listed)
             row.dead_version = 0
