@@ -123,8 +123,9 @@ def test_a_resumed_host_serves_no_value_replaced_during_its_pause(lab):
     until(lambda: {3 * WORKERS} == set(mesh.all("members")))
     time.sleep(5)
 
-    for found in mesh.all("get_all", KEYS):
-        assert "old" not in found
+    everywhere = mesh.all("get_all", KEYS)
+    assert [0] * 3 * WORKERS == [found.count("old") for found in everywhere]
+    for found in everywhere:
         assert {None} == set(found[::10])
         assert found.count("new") > KEYS / 2
 

@@ -71,7 +71,7 @@ def test_store_follows_the_secret_through_restarts(make_node):
             return node.cache("counters", ttl=600).incr("starts")
 
     assert [1, 2, 3, 4] == [count_start(settings) for settings in STEPS]
-    assert [1, 2, 5] == [count_start(each) for each in (BEFORE, BEFORE, DROPPED)]
-    # After that rollback there are two stores, and the one used last must win.
+    # A store that has missed the writes under another secret is not used again.
+    assert [1, 2, 1] == [count_start(each) for each in (BEFORE, BEFORE, DROPPED)]
     steps = BEFORE, SWITCHED, ADDED, DROPPED
-    assert [3, 4, 5, 1] == [count_start(settings) for settings in steps]
+    assert [1, 2, 3, 1] == [count_start(settings) for settings in steps]
