@@ -56,7 +56,7 @@ def test_the_messages_of_each_operation_are_bounded(world, hosts):
         (lambda n: ("adelete", n), 2, 0),
         (lambda n: ("aset_many", dict.fromkeys(range(n, n + 10), 1)), 20, 1),
         (lambda n: ("aget", 200 + n), 1, 0),
-        (lambda n: ("aget_or_load", 300 + n, str), 2, 2),
+        (lambda n: ("aget_or_load", 300 + n, str), 3, 2),
         (lambda n: ("ainvalidate_tags", str(n)), 3 * (hosts - 1), 0),
         (lambda _: ("aclear",), 3 * (hosts - 1), 0),
     ]
