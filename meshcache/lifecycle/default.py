@@ -27,10 +27,11 @@ from meshcache.config.timers import (
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.lifecycle.attached import Attached
-from meshcache.lifecycle.lifecycle import Lifecycle
+from meshcache.lifecycle.lifecycle import Lifecycle, stop_before_sigterm
 from meshcache.lifecycle.servers import (
     IsServing,
     has_network_settings,
+    stop_with_uvicorn,
     warn_of_abrupt_stop,
     watch_server,
     watcher,
@@ -122,8 +123,17 @@ def _start_when_serving(is_serving: IsServing) -> None:
     if is_serving is None and has_network_settings():
         # Once this worker answers a health check, the host that it replaces may stop.
         _start_in_worker()
-    else:
-        start_greenlet(lambda: _wait_and_start(is_serving or (lambda: True)))
+        return
+    if has_network_settings():
+        stop_with_uvicorn(_hand_over_before_sigterm)
+    start_greenlet(lambda: _wait_and_start(is_serving or (lambda: True)))
+
+
+def _hand_over_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
+    """Stop the nodes. If it comes before the start, the store still needs a node."""
+    if watcher.is_running:
+        _start_in_worker()
+    stop_before_sigterm(is_fatal)
 
 
 def _wait_and_start(is_serving: Callable[[], bool]) -> None:

@@ -266,7 +266,7 @@ class Lifecycle:
 
     def _needs_housekeeping(self) -> bool:
         """Return whether something waits for it, such as a server that stops."""
-        stop_with_uvicorn(_stop_before_sigterm)  # It may have started after this node.
+        stop_with_uvicorn(stop_before_sigterm)  # It may have started after this node.
         is_unknown = self._kind is not ProcessKind.SERVING and bool(self.config.seeds)
         is_due = is_unknown and monotonic() >= self._worker_check_at
         is_due |= self._monitor is not None and self._monitor.has_retries()
@@ -607,7 +607,7 @@ def _stop_after_job() -> None:
     _stop_all()
 
 
-def _stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
+def stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
     """Hand over before uvicorn passes SIGTERM on.
 
     The application's handler may end the process at once, or let it go on using caches.
@@ -627,7 +627,7 @@ def _stop_before_exit() -> None:
     and the latter send a Celery signal.
     """
     follow_server(_stop_after_job)
-    stop_with_uvicorn(_stop_before_sigterm)
+    stop_with_uvicorn(stop_before_sigterm)
     is_server_stopping()  # If it will not be able to tell, it says so now.
     for name in ("multiprocessing.util", "billiard.util"):
         util = sys.modules.get(name)

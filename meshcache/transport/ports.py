@@ -170,7 +170,9 @@ class Ports:
     def check_holder(self, now: float, *, has_siblings: bool) -> None:
         """Warn once if a fixed port stays in use although no sibling is running."""
         is_waiting = self.takeover_at != NEVER and self._config.directory
-        if has_siblings or not is_waiting or self._warn_at is None:
+        if has_siblings or not is_waiting:
+            self._warn_at = None
+        elif self._warn_at is None:  # The check before this one may be long ago.
             self._warn_at = now + FOREIGN_HOLDER_DELAY
         elif now >= self._warn_at:
             self._warn_at = NEVER

@@ -6,6 +6,7 @@ import http.client
 import shlex
 import signal
 import socket
+import sys
 import urllib.request
 from contextlib import ExitStack, closing, suppress
 
@@ -382,3 +383,25 @@ def test_server_without_the_expected_internals_is_named(shop, server):
     assert 0 == shop.start(["python", "-c", program]).process.wait(60)
 
     assert f"does not recognise this release of {server}" in read_log(shop)
+
+
+FILL = "import meshcache as m; m.start(); m.Cache('things').set_many({1: 1, 2: 2})"
+SLOW_START = """
+import meshcache.lifecycle.default
+meshcache.lifecycle.default.START_DELAY = 600
+from quiet_app import asgi
+"""
+
+
+def test_a_worker_that_is_stopped_before_its_node_starts_hands_over(shop, other, until):
+    shop.environ |= {"MESHCACHE_LINGER": "10m", "STYLE": "memoize", "HANDLER": ""}
+    assert 0 == shop.start([sys.executable, "-c", FILL]).process.wait(60)
+    (shop.at / "slow_app.py").write_text(SLOW_START)
+    command = f"uvicorn --port {shop.port} slow_app:asgi".split()
+    server = shop.start(command, MESHCACHE_SEEDS=other.start().me.address)
+    until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 90)
+
+    server.stop()
+
+    until(lambda: count_owners(other) == 1 and other.settled, 60)
+    assert {1: 1, 2: 2} == Cache("things", node=other).get_many([1, 2]), read_log(shop)
