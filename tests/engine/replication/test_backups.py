@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.engine.replication.pushes import MIN_CHECK_INTERVAL
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.remote.backups import read_backups
 from meshcache.store.layout import CLOSED
@@ -193,7 +194,7 @@ def test_a_sibling_continues_the_backups_after_their_sender_dies(world):
     mesh = world(replicas=1)
     filled(mesh, 4, hosts=2)
     theirs = [key for key in KEYS if mesh.host_of(key) == "host-0"]
-    mesh.simulator.advance(6.0)
+    mesh.simulator.advance(MIN_CHECK_INTERVAL + 1)
     copier = next(
         seat.index
         for seat in mesh.simulator.running()
