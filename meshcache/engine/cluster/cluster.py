@@ -114,7 +114,7 @@ class Cluster:
         )
         self.joining: Final = Joining(*parts, self.swim, founder=founder)
         self.hosts: Final = Hosts(
-            *parts, joining=self.joining, probation=self.probation
+            *parts, joining=self.joining, probation=self.probation, founder=founder
         )
         self.calm: Final = Calm(context, manager, peers, self.probation)
         self.member_changed.connect(self.calm.record_change)

@@ -29,6 +29,9 @@ RETRY_DELAY: Final = 1.0
 UNSEEN_HOST_TIMEOUT: Final = 10.0
 """Seconds after which a new node drops a listed host that it has never met."""
 
+MEETING_SECONDS: Final = 3.0
+"""For so long, a node that joins a running host leaves it to others to drop a host."""
+
 SIBLING_LAG: Final = 2.0
 """Seconds by which a node may learn later than its siblings that a host has left."""
 
@@ -59,7 +62,9 @@ class Hosts:
         *,
         joining: Joining,
         probation: Probation,
+        founder: bool,
     ) -> None:
+        self._is_founder = founder
         self._context = context
         self._manager = manager
         self._store = manager.store
@@ -118,6 +123,7 @@ class Hosts:
             self.current.emit()
             return
         gone = {store for store in self._seen if store not in hosts}
+        gone -= (unsure := self._list_unsure(gone & known.keys()))
         if context.count_waited(context.started_at) > UNSEEN_HOST_TIMEOUT:
             # A sibling may have listed a host that this node is about to meet.
             cursors = self._outbox.cursors.read()
@@ -133,7 +139,7 @@ class Hosts:
         self._dropped = {
             store: self._dropped.get(store, context.now) for store in dropped
         }
-        self._seen = set(hosts)
+        self._seen = set(hosts) | unsure
         for store, since in self._dropped.items():
             if context.count_waited(since) < SIBLING_LAG:
                 del hosts[store]
@@ -161,6 +167,16 @@ class Hosts:
             context.timers.at(context.now + RETRY_DELAY, lambda _now: self.reconcile())
 
         context.run(self._change(hosts, gone, vanished), done, on_blocked)
+
+    def _list_unsure(self, gone: set[int]) -> set[int]:
+        """Return the hosts whose new workers a new worker may only not have met yet.
+
+        A worker that leaves names its siblings to the nodes that it knows of.
+        """
+        context = self._context
+        if self._is_founder or context.now >= context.started_at + MEETING_SECONDS:
+            return set()
+        return {s for s in gone if not self._peers.list_on_host(host_id_of(s))}
 
     def _list_vanished(self, listed: Collection[int]) -> list[int]:
         """Return the hosts that have exited or died after they were taken off the list.

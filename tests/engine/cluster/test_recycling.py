@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.engine.calls import KEYS, OLD, bind, call, count_messages
+from meshcache.model import State
+from meshcache.wire.messages import Gossip
+from tests.engine.calls import KEYS, OLD, bind, call, count_messages, settle
 
 pytestmark = pytest.mark.slow
 
@@ -44,3 +46,25 @@ def test_a_new_process_leaves_the_copies_of_its_host_alone(world):
     mesh.simulator.partition([0, new.index], [1, 2])
 
     assert OLD == mesh.do(new.index, bind(mesh, "aget_many", KEYS))
+
+
+def test_a_new_worker_keeps_a_host_whose_new_worker_it_has_yet_to_meet(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    call(mesh, "host-0", "aset_many", OLD)
+    simulator, old = mesh.simulator, mesh.simulator.seats[1].machine.me
+    ours = mesh.add_worker("host-0")
+    simulator.advance(0.3)
+    simulator.partition([ours.index], [0, 1])
+    simulator.partition([ours.index], [mesh.add_worker("host-1").index])
+    simulator.advance(0.3)
+    simulator.leave(1)
+    news = Gossip(simulator.seats[0].machine.me, (old._replace(state=State.LEFT),))
+
+    mesh._apply(ours, ours.machine.receive(news, "", simulator.now + ours.clock))
+    simulator.advance(0.2)
+
+    assert old.store in mesh.places["host-0"].store.shared.read_hosts()
+    simulator.heal()
+    settle(mesh)
+    assert OLD == call(mesh, "host-0", "aget_many", KEYS)

@@ -77,7 +77,7 @@ def test_a_late_push_does_not_revive_a_deleted_key(world, monkeypatch, is_admitt
     name = "_store_blocks" if is_admitted else "_handle"
     stalled = stall_once(monkeypatch, BackupReceiver, name, has_key)
     mesh.do(0, mesh.write, key, b"deleted later")
-    mesh.simulator.advance_until(lambda: bool(stalled), within=5.0)
+    mesh.simulator.advance_until(lambda: bool(stalled), within=MIN_CHECK_INTERVAL + 1)
     mesh.do(0, mesh.write, key, b"", Verb.DELETE)
     mesh.simulator.advance(2.5)
     restart_backups(mesh)  # That removes the tombstone.
@@ -96,7 +96,9 @@ def delete_during_push(mesh, monkeypatch, key, write):
 
     stalled = stall_once(monkeypatch, BackupReceiver, "_handle", has_blocks, 0.5)
     write()
-    mesh.simulator.advance_until(lambda: bool(stalled), within=5.0, every=0.01)
+    mesh.simulator.advance_until(
+        lambda: bool(stalled), within=MIN_CHECK_INTERVAL + 1, every=0.01
+    )
     mesh.do(0, mesh.write, key, b"", Verb.DELETE)
     store, hashed = mesh.places["host-1"].store, key_hash(key)
     Entries(store.shared, store.headers[hashed >> store.shift].obj).remove(key, hashed)
