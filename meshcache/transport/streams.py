@@ -100,16 +100,17 @@ class PeerRequest:
         upstream, self.silent_since = self.upstream, self.silent_since or now
         silence = now - self.silent_since
         is_late = silence >= upstream.late_after
-        is_slow = silence >= upstream.patience and (
-            self.is_idle or self.kind not in WAITING_KINDS
-        )
+        may_be_slow = self.is_idle or self.kind not in WAITING_KINDS
+        is_slow = may_be_slow and silence >= upstream.patience
         if (is_late or is_slow) and not upstream.gone:
             upstream.report_silence(now, is_late=is_late)
         if self.may_run(now):
             return False
         if self.expires and not self.is_idle and now < self.wait_until:
             return upstream.is_dead
-        if upstream.is_replaced and (is_late or (is_slow and self.may_switch)):
+        # The search for a sibling has doubled the patience.
+        has_waited = may_be_slow and 2 * silence >= upstream.patience
+        if upstream.is_replaced and (is_late or (has_waited and self.may_switch)):
             return True
         return upstream.gone or now >= max(deadline, self.kept_until)
 

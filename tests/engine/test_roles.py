@@ -87,14 +87,14 @@ def test_a_late_request_of_a_replaced_sender_does_not_empty_the_backup(
     def hold_first_assignment(owner, address, message, now):
         if isinstance(message, AssignBackups) and owner == sender.name and not held:
             held.append((owner, address, message))
-            mesh.simulator.pause(sender.index, 3.2)
+            mesh.simulator.pause(sender.index, 4.2)
         else:
             send(owner, address, message, now)
 
     monkeypatch.setattr(network, "send", hold_first_assignment)
     sender.machine.recovery.ledger.begin_tenure(mesh.hash(key) >> 50)
     mesh.simulator.advance_until(lambda: bool(held), within=5.0)
-    mesh.simulator.advance(3.1)
+    mesh.simulator.advance(4.1)
     assert find_sender(mesh, "host-0") is not sender
     assert read_backup(mesh, key) == b"value"
     send(*held[0], mesh.simulator.now)

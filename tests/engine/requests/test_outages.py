@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from meshcache.config.timers import THROTTLED_SECONDS
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
@@ -117,7 +118,7 @@ def test_a_sibling_answers_for_a_silent_worker(world, method):
 
     assert found
     # A write is sent again only when it has expired.
-    assert seconds < (0.15 if method == "aget" else 0.6)
+    assert seconds < (THROTTLED_SECONDS + 0.12 if method == "aget" else 0.6)
 
 
 def test_a_sibling_drops_the_copies_for_a_silent_worker(world):
@@ -130,7 +131,7 @@ def test_a_sibling_drops_the_copies_for_a_silent_worker(world):
 
     _, seconds = timed(mesh, 0, "aset", key, "new")
 
-    assert seconds < 0.2
+    assert seconds < THROTTLED_SECONDS + 0.17
     assert "new" == call(mesh, reader, "aget", key)
 
 
