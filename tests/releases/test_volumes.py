@@ -113,8 +113,8 @@ def test_the_previous_release_in_between_revives_nothing(boot, previous, order):
 
     for name in ("set", "deleted", "tagged", "cleared"):
         assert "old" not in last(f"read({name!r})")
-    if order.endswith("reboot"):
+    if order == "killed reboot":
         last.stop()
         assert "the machine has rebooted" in last.log.read_text()
-    elif order != "reboot previous":
+    else:
         expect_invalidated(last)
