@@ -446,7 +446,15 @@ class ClusterRunner(Runner):
         """
         runtime, me = self.runtime, self.runtime.me
         is_last = self._config.seeds and me.weight and self._retire()
-        if not is_last or self._relieved or not count_owned_entries(runtime.store):
+        if not is_last or self._relieved:
+            return
+        if runtime.is_restart:  # Its entries can be handed over only once they count.
+            end = monotonic() + timeout + join_timeout
+            while not count_owned_entries(runtime.store) and monotonic() < end:
+                if 1 not in runtime.recovery.ledger.find_dormant():
+                    break
+                runtime.changes.wait(WORKER_POLL_INTERVAL)
+        if not count_owned_entries(runtime.store):
             return
         share = estimate_max_share(runtime.store, monotonic())
 

@@ -37,6 +37,13 @@ def test_a_day_harms_no_visitor(seed):
 
 
 @pytest.mark.release
+def test_a_host_that_is_removed_right_after_a_restart_of_all_hands_over():
+    story = "platform=machines hosts=2 server=uvicorn; restart_all; scale_down 0"
+
+    assert 0 == run_days("--story", story)
+
+
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seeds", ["1-15", "16-30"])
 def test_many_days_harm_no_visitor(seeds, pytestconfig):

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.transport import connections
 from meshcache.transport.keys import Keyring
@@ -115,7 +115,7 @@ def test_usual_replies_need_no_python_and_keep_no_reference(listener, check_leak
         def work():
             for end in wires.ends:
                 end.sendall(reply(next(numbers)))
-            replies = wires.pool.exchange(parts, 0.0)
+            replies = wires.pool.exchange(parts, NEVER)
             assert [b"value"] * 2 == [items[0][1] for items in replies]
             assert all(end.recv(999) for end in wires.ends)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import final
+from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.config.address import parse
@@ -44,6 +44,7 @@ class Joining:
     Attributes:
         is_refused: whether the node waits only for seeds that refuse connections. Any
             thread may read it.
+        had_all_keys: whether it restarts as the last host, with every partition.
     """
 
     def __init__(
@@ -62,7 +63,9 @@ class Joining:
         stopped_at = self._shared.running_at_ms / 1000
         missed_none = manager.outbox.find_latest_loss() <= stopped_at
         # After a reboot, a stand-in that it met later could not bring it up to date.
-        self._was_alone = self.is_restarting and stopped_at > 0 and missed_none
+        was_last = self.is_restarting and stopped_at > 0 and missed_none
+        dormant = manager.recovery.ledger.find_dormant() if was_last else b"\0"
+        self.had_all_keys: Final = 0 not in dormant
         self._peers = peers
         self._router = router
         self._founder = founder
@@ -155,7 +158,7 @@ class Joining:
         self.is_refused = self._resolved and silent <= self._refused
         if not context.config.seeds or (
             self.is_refused
-            and (self._was_alone or all(map(self._is_on_this_machine, silent)))
+            and (self.had_all_keys or all(map(self._is_on_this_machine, silent)))
         ):
             return age >= timeout
         return context.count_waited(self._met_at) >= timeout or age >= FOUNDING_TIMEOUT

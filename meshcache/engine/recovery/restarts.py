@@ -9,6 +9,8 @@ After a reboot it knows no host, and keeps them only beside hosts that are newer
 Either way it first gets the other hosts' backlogs. If it discards, it joins like a new
 host but keeps its identity, so a host that crashes again and again always takes the
 same partitions.
+
+Hosts that have stopped together wait for each other, as each has only its own share.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from enum import Enum
 from math import ceil
 from typing import Final, final
 
-from meshcache.config.timers import FOUNDING_TIMEOUT, GIVE_UP_SECONDS
+from meshcache.config.timers import FOUNDING_TIMEOUT, GIVE_UP_SECONDS, OWNER_TIMEOUT
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
@@ -31,6 +33,10 @@ from meshcache.wire.recovery import Standing
 
 TAKEOVER_SECONDS: Final = 6.0
 """Seconds after a loss in which the lost host's partitions may still have no owner."""
+
+
+JOINT_STOP_SECONDS: Final = 2 * OWNER_TIMEOUT + 1
+"""Hosts that were lost so shortly before a stop may have kept their entries too."""
 
 
 class Verdict(Enum):
@@ -144,7 +150,9 @@ class RestartCheck:
                 misses_host=self._outbox.find_latest_loss() > stopped_at,
             )
             limit = FOUNDING_TIMEOUT
-        if verdict is Verdict.KEEP:
+        if verdict is Verdict.KEEP and self._awaits_others(standings or {}, stopped_at):
+            self._retry()
+        elif verdict is Verdict.KEEP:
             self._finish([])
         elif (
             verdict is Verdict.DISCARD
@@ -155,6 +163,21 @@ class RestartCheck:
             context.run(steps, self._finish, self._retry)
         else:
             self._retry()
+
+    def _awaits_others(self, standings: dict[int, Standing], stopped_at: float) -> bool:
+        """Return whether hosts that stopped with this one may yet bring their keys."""
+        context, cursors = self._context, self._outbox.cursors.read().values()
+        return (
+            bool(self._shared.is_restarting and stopped_at and context.config.seeds)
+            and context.count_waited(context.started_at) < FOUNDING_TIMEOUT
+            and not any(each.serves for each in standings.values())
+            and any(
+                cursor.lost_at > stopped_at - JOINT_STOP_SECONDS
+                and cursor.store not in standings
+                for cursor in cursors
+            )
+            and not self._cluster.joining.had_all_keys
+        )
 
     def _retry(self) -> None:
         def resume(_now: float) -> None:
