@@ -57,7 +57,9 @@ async def connect(name: str, port: int) -> tuple[Any, Any]:
     if name.startswith("cashews"):
         import cashews
 
-        cashews.cache.setup(f"redis://127.0.0.1:{port}/1", client_side=True)
+        # With redis-py 8's default protocol, its local cache keeps old values.
+        url = f"redis://127.0.0.1:{port}/1"
+        cashews.cache.setup(url, client_side=True, protocol=2)
         await cashews.cache.init()
         return cashews.cache.get, lambda *item: cashews.cache.set(*item, expire=TTL)
     import redis.cache
