@@ -25,7 +25,7 @@ COMMANDS = {
     "backups": "bench_backups.py",
     "busiest_hour": "bench_busiest_hour.py --plot docs/images/busiest-hour.svg",
     "round_trips": "bench_busiest_hour.py --round-trip-ms 0.7 --rates 45 60 90",
-    "client_side": "bench_client_side.py",
+    "client_side": "bench_client_side.py --seconds 2.5",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
     "failing_host": "bench_failing_host.py",
