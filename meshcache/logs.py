@@ -279,9 +279,10 @@ def _has_greenlets() -> bool:
 
 
 def _load_event_loop() -> None:
-    """Have gevent import its loop now. Two threads that do so at once deadlock."""
+    """Have gevent import what a hub needs. Two threads that do so at once deadlock."""
     if _has_greenlets():
-        _ = sys.modules["gevent"].config.loop
+        config = sys.modules["gevent"].config
+        _ = config.loop, config.format_context
 
 
 def _get_original(name: str) -> Any:

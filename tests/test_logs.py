@@ -209,3 +209,15 @@ def test_a_handler_can_use_the_cache_while_the_node_starts_and_exits(run):
 
     assert NUMBERS == done.stdout.split()[-10:]
     assert not done.stderr
+
+
+def test_threads_import_nothing_for_their_first_sleep(run):
+    """Two threads that import at once deadlock under gevent."""
+    done = run("""
+        import importlib
+        with logs.defer_logs():
+            importlib.import_module = None
+            time.sleep(0.001)
+    """)
+
+    assert not done.stderr
