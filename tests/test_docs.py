@@ -103,12 +103,14 @@ def test_the_examples_of_a_page_print_what_it_shows(path, tmp_path):
 
 def test_the_command_line_accepts_the_commands_that_are_shown():
     lines = [line for line in list_shell_lines() if line.startswith("meshcache ")]
+    # A command keeps the help option of its first context, for the later tests too.
+    parent = main.context_class(main, **main.context_settings)
 
     assert lines
     for line in lines:
         _, name, *arguments = shlex.split(line, comments=True)
         if name != "--version" and "--help" not in arguments:
-            main.commands[name].make_context(name, arguments)
+            main.commands[name].make_context(name, arguments, parent)
 
 
 def test_the_variables_that_are_shown_are_settings():
