@@ -158,5 +158,8 @@ SOCKET_CLOSE_TIMEOUT: Final = 1.0
 LOG_TIMEOUT: Final = 1.0
 """For the log handlers, before and after a shutdown."""
 
+APACHE_WARNING_DELAY: Final = 2.0
+"""A handover that takes longer says that it may fail. Apache kills it after 3 s."""
+
 KILL_MARGIN: Final = 2.0
 """By how much a handover must end before gunicorn's graceful timeout."""

@@ -63,7 +63,7 @@ class _Default:
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may hold."""
         self.lock = CooperativeLock()
-        watcher.is_running = False
+        watcher.is_running = watcher.has_served = False
         if self.has_caches:  # A master that has loaded the application may have forked.
             watch_server(_start_when_serving, is_forked=True)
 
@@ -157,6 +157,7 @@ def _wait_until_steady(is_serving: Callable[[], bool]) -> bool:
 
 
 def _start_in_worker() -> None:
+    watcher.has_served = True
     try:
         _start_unasked()
     except ConfigError as error:  # The application may have the missing settings.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.config.timers import OWNER_TIMEOUT, STALL_TIMEOUT, SWITCH_SECONDS
 from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.logs import Logger
@@ -29,19 +29,33 @@ def warn_of_stranded_entries(store: Store, linger: float) -> None:
         )
 
 
+def _warn_of_slow_handover(store: Store) -> None:
+    """Warn that Apache is about to kill this process, which could not say so later."""
+    if entries := count_owned_entries(store):
+        _log.warning(
+            "Apache allows 3 s for a stop, and this host has not handed about %d "
+            "entries over yet. Unless it is only reloading, they may be lost. Keep "
+            "backups (replicas=1) if the cache has sessions.",
+            entries,
+        )
+
+
 @final
 class Drain:
     """One wait for a handover.
 
     If the host is *stopping*, the snapshots end shortly before the timeout, so that the
     new owners can keep what has arrived.
+
+    Attributes:
+        warn_at: when to warn that Apache will not wait for the rest.
     """
 
     def __init__(
         self, store: Store, ledger: ReplicationState, timeout: float, *, stopping: bool
     ) -> None:
         self._store, self._ledger = store, ledger
-        self._stopping = stopping
+        self._stopping, self.warn_at = stopping, NEVER
         self._started_at = self._moved_at = self._had_owner_at = monotonic()
         self._deadline = self._started_at + timeout
         self._progress: tuple[int, int] | None = None
@@ -67,6 +81,9 @@ class Drain:
         now, progress = monotonic(), (partitions_left, self._ledger.sent_at)
         if not partitions_left:
             return not is_alone and self._should_await_owner(now)
+        if now >= self.warn_at:
+            self.warn_at = NEVER
+            _warn_of_slow_handover(self._store)
         self._had_owner_at = now
         if self._progress not in {None, progress}:
             self._moved_at = now

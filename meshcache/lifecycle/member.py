@@ -12,6 +12,7 @@ from meshcache.config import Config
 from meshcache.config.config import copy_config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.config.timers import (
+    APACHE_WARNING_DELAY,
     LOADING_TIMEOUT,
     SIBLING_TIMEOUT,
     SOCKET_CLOSE_TIMEOUT,
@@ -35,7 +36,7 @@ from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.lifecycle.discovery import DiscoveryThread
 from meshcache.lifecycle.draining import Drain, warn_of_stranded_entries
 from meshcache.lifecycle.driver import Driver
-from meshcache.lifecycle.servers import watcher
+from meshcache.lifecycle.servers import is_mod_wsgi, watcher
 from meshcache.lifecycle.sockets import close_inherited
 from meshcache.lifecycle.stores import open_host_store, remove_stores_of_other_secrets
 from meshcache.lifecycle.wallclock import WallClock
@@ -523,6 +524,8 @@ class ClusterRunner(Runner):
             timeout - (monotonic() - started),
             stopping=stopping,
         )
+        is_at_risk = stopping and is_mod_wsgi() and not self._config.replicas
+        drain.warn_at = started + APACHE_WARNING_DELAY if is_at_risk else NEVER
         while True:
             left, kept = runtime.remaining, runtime.backups_left
             if (left or kept) and not self._retire():
@@ -592,7 +595,7 @@ class ClusterRunner(Runner):
     def _warn_of_unreached_seeds(self) -> None:
         if (
             not self._config.seeds
-            or watcher.is_worker(self._kind)  # Nobody could repeat a site's writes.
+            or watcher.has_served  # Nobody could repeat a site's writes.
             or self._has_met_member
             or self._discovery.lists_only_me
             or len(self._handle.processes()) > 1  # These speak for the host.

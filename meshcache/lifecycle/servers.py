@@ -234,9 +234,10 @@ class _Watcher:
 
     Attributes:
         is_guessing: whether the application may yet give that node other settings.
+        has_served: whether it has begun to serve. A script is watched too.
     """
 
-    is_running = is_guessing = False
+    is_running = is_guessing = has_served = False
 
     def is_worker(self, kind: ProcessKind) -> bool:
         """Return whether this process, which is of *kind*, is a server's worker."""

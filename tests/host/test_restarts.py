@@ -20,6 +20,7 @@ from meshcache import Cache, Node, PeerUnavailable, clock
 from meshcache.engine.cluster import joining
 from meshcache.host import founding, memory, resize, seals
 from meshcache.host.stores import remove_idle_stores
+from meshcache.lifecycle.servers import watcher
 from meshcache.lifecycle.stores import open_host_store
 
 pytestmark = pytest.mark.slow
@@ -388,11 +389,16 @@ def test_an_observer_that_outlives_the_workers_deletes_for_good(machine):
 
 
 @pytest.mark.parametrize("method", ["get", "delete", "invalidate_tags"])
-def test_a_job_warns_if_its_invalidations_have_reached_no_seed(machine, caplog, method):
+@pytest.mark.parametrize("is_site", [False, True])
+def test_only_a_job_warns_if_its_invalidations_have_reached_no_seed(
+    machine, caplog, monkeypatch, method, is_site
+):
+    monkeypatch.setattr(watcher, "is_running", True)  # As after any `Cache(...)`.
+    monkeypatch.setattr(watcher, "has_served", is_site)
     with machine.node(seeds="127.0.0.1:1", request_timeout=0.2) as job:
         getattr(job.wait_ready().cache("prices"), method)("tea")
 
-    assert (method != "get") == ("none of its seeds" in caplog.text)
+    assert (method != "get" and not is_site) == ("none of its seeds" in caplog.text)
 
 
 def run_until_line(call, number):
