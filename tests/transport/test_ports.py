@@ -76,9 +76,11 @@ def test_port_held_by_another_program_is_reported_once(worker, caplog):
     _, second = worker(), worker()
     for now in (0, 10, 20):
         second.transport._ports.check_holder(now, has_siblings=True)
+    for now in (30, 31):  # The sibling has ended just now, and its port is closing.
+        second.transport._ports.check_holder(now, has_siblings=False)
     assert not caplog.records
 
-    for now in (30, 40):
+    for now in (40, 50):
         second.transport._ports.check_holder(now, has_siblings=False)
     assert 1 == caplog.text.count("not by a node of this cluster")
 
