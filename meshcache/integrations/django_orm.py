@@ -37,6 +37,7 @@ from meshcache.integrations.statements import (
     parse_write,
     render_sql,
 )
+from meshcache.interrupts import is_interrupt
 from meshcache.operations.loads.hooks import around_loads
 
 __all__ = ["depends_on"]
@@ -494,9 +495,13 @@ def _wrap_deletes() -> None:
         try:
             tracker.deletion = deletion
             for model, rows in parts:
-                if any(each.arguments for each in _find_dependencies(model)):
-                    with suppress(Exception), deletion.shield():  # The count will tell.
-                        deletion.record_rows(model, rows)
+                try:
+                    if any(each.arguments for each in _find_dependencies(model)):
+                        with deletion.shield():
+                            deletion.record_rows(model, rows)
+                except Exception as error:  # The count will tell.
+                    if is_interrupt(error):
+                        raise
             return delete(collector)
         finally:
             tracker.deletion = outer

@@ -301,6 +301,20 @@ def test_a_large_delete_takes_one_read_and_one_write():
     assert (MISSING, 2) == (price.peek("tea 499"), Tea.objects.count())
 
 
+def test_a_time_limit_stops_a_delete_while_its_rows_are_read():
+    limit = type("BaseTimeoutException", (Exception,), {"__module__": "rq.timeouts"})
+
+    def interrupt(execute, sql, *rest):
+        if sql.startswith("SELECT"):
+            raise limit
+        return execute(sql, *rest)
+
+    with connection.execute_wrapper(interrupt), pytest.raises(limit):
+        Tea.objects.filter(name="green").delete()
+
+    assert 2 == Tea.objects.count()
+
+
 def test_a_delete_of_no_rows_keeps_all_results():
     assert (0, {}) == Tea.objects.filter(price=9).delete()
     assert 2.0 == price.peek("green")
