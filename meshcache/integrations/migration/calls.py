@@ -58,11 +58,12 @@ def route(plain: Callable[..., Any], name: str = "", own: Any = None) -> Any:
         if name.endswith("_many") and not spreads:  # The keys may be a generator.
             args = tuple(map(_unroll, args))
             options = {each: _unroll(value) for each, value in options.items()}
+        if options.get("client", True) is None and self._first is not self._old:
+            del options["client"]  # django-redis's default, which meshcache lacks.
+            self._pair.monitor.record_unsupported(name)
         given = {"keys": args} if spreads else dict(zip(ordered, args, strict=False))
         is_known = (spreads or len(args) == len(given)) and options.keys() <= names
         if own or name in self._own or not is_known:
-            if self._first is not self._old and options.get("client") is None:
-                options.pop("client", None)
             call = partial(own or getattr(self._first, name), *args, **options)
             return self._pass_on(name, given | options, call)
         return self._call(name, given | options)

@@ -271,6 +271,17 @@ def test_a_lock_of_mesh_first_excludes_its_neighbours(site, other):
         ours.do_release("t")
 
 
+def test_mesh_first_reaches_redis_in_calls_with_the_default_client(site):
+    cache, old = site.deploy("mesh-first"), site.open("redis")
+    cache.set("page", 1)
+
+    assert 1 == cache.delete_pattern("p*", client=None)
+    assert None is old.get("page")
+    with cache.lock("job", timeout=60, client=None):
+        assert not old.lock("job").acquire(blocking=False)
+    assert "calls that meshcache lacks" in manage("report", fails=True)
+
+
 def test_extensions_exist_only_if_the_old_backend_has_them(site):
     site.old |= BUILTIN
 
