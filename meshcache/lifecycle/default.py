@@ -161,7 +161,7 @@ def _start_in_worker() -> None:
     try:
         _start_unasked()
     except ConfigError as error:  # The application may have the missing settings.
-        _log.info("the node will start on first use instead of now: %s", error)
+        _log.warning("the node cannot start yet, and will try on first use: %s", error)
     except Exception:  # noqa: BLE001 - gunicorn would stop the whole server
         _log.exception("the node could not start, and will try again on first use")
     if has_network_settings():

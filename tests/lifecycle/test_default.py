@@ -7,7 +7,7 @@ import pytest
 import meshcache
 from meshcache import Cache, ConfigError, NodeState
 from meshcache.hashing import strip_variant
-from meshcache.lifecycle.default import _default
+from meshcache.lifecycle.default import _default, _start_in_worker
 
 
 @pytest.fixture(autouse=True)
@@ -31,6 +31,16 @@ def test_first_use_creates_the_node_from_the_environment(cluster):
     assert cluster == meshcache.node().config.cluster
     assert cache.node is meshcache.node()
     assert NodeState.RUNNING is meshcache.node().state
+
+
+def test_a_worker_warns_of_an_invalid_setting(monkeypatch, caplog, until):
+    monkeypatch.setenv("MESHCACHE_MAX_BYTES", "plenty")
+    monkeypatch.setattr(_default, "was_created", False)
+    caplog.set_level("WARNING", "meshcache.node")
+
+    _start_in_worker()
+
+    until(lambda: "plenty" in caplog.text)
 
 
 def test_getting_the_default_node_does_not_start_it():
