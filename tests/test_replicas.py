@@ -107,3 +107,15 @@ def test_the_command_names_the_backup_without_being_told_of_replicas(
 
     (replica,) = json.loads(result.stdout)["replicas"]
     assert backup.me.name in str(replica)
+
+
+def test_the_command_lists_a_key_with_a_backup_once(hosts, name, until, monkeypatch):
+    hosts[0].cache(name).set("key", "old")
+    find_roles(hosts, name, "key", until)
+    config = hosts[0].config
+    monkeypatch.setenv("MESHCACHE_RUNTIME_DIR", str(config.runtime_dir))
+
+    arguments = ["keys", name, "--json", "--cluster", config.cluster]
+    result = CliRunner().invoke(main, arguments, catch_exceptions=False)
+
+    assert [name] == [row["cache"] for row in json.loads(result.stdout)]

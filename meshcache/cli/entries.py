@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, Final
 
 import click
@@ -121,13 +121,15 @@ def _open_region(
 def _scan(node: Node, cache: str | None) -> Iterator[tuple[str, bytes]]:
     """Yield (name, encoded key) for a cache and its functions, or for all caches."""
     _, runtime = _open_region(node, cache or "default")
+    seen: set[bytes] = set()  # A backup lists its keys too.
     for prefix in (f"{cache}\0", f"{cache}|") if cache else (ALL_KEYS.decode(),):
         cursor = None
         while cursor != 0:
             cursor, page = run(
                 runtime, scan_keys(runtime, prefix.encode(), cursor or 0)
             )
-            for stored in page:
+            for stored in filterfalse(seen.__contains__, page):
+                seen.add(stored)
                 name, _, key = strip_variant(stored).partition(b"\0")
                 yield name.decode(errors="replace"), key
 
@@ -251,7 +253,7 @@ def _sample_hot_keys(node: Node) -> Iterator[dict[str, Any]]:
 
 def _list_locks(node: Node) -> Iterator[dict[str, Any]]:
     locks = Cache(LOCK_CACHE, node=node, near_ttl=0)
-    for _, encoded in sorted(set(_scan(node, LOCK_CACHE))):
+    for _, encoded in sorted(_scan(node, LOCK_CACHE)):
         try:
             key: Any = decode_key(encoded)
         except KeyRefused:  # Its name contains one of the application's classes.
