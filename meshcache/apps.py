@@ -16,9 +16,7 @@ from meshcache.integrations.django_checks import (
     check_unread_settings,
     log_unread_settings,
 )
-from meshcache.integrations.django_options import (
-    open_reserving_caches,
-)
+from meshcache.integrations.django_options import open_reserving_caches
 from meshcache.lifecycle.default import start_with_worker
 
 
