@@ -58,8 +58,9 @@ def route(plain: Callable[..., Any], name: str = "", own: Any = None) -> Any:
         if name.endswith("_many") and not spreads:  # The keys may be a generator.
             args = tuple(map(_unroll, args))
             options = {each: _unroll(value) for each, value in options.items()}
-        if options.get("client", True) is None and self._first is not self._old:
-            del options["client"]  # django-redis's default, which meshcache lacks.
+        can_drop = options.get("client") is None or name in {"lock", "delete_pattern"}
+        if "client" in options and can_drop and self._first is not self._old:
+            del options["client"]  # meshcache lacks it, and Redis has a default one.
             self._pair.monitor.record_unsupported(name)
         given = {"keys": args} if spreads else dict(zip(ordered, args, strict=False))
         is_known = (spreads or len(args) == len(given)) and options.keys() <= names

@@ -271,13 +271,15 @@ def test_a_lock_of_mesh_first_excludes_its_neighbours(site, other):
         ours.do_release("t")
 
 
-def test_mesh_first_reaches_redis_in_calls_with_the_default_client(site):
+@pytest.mark.parametrize("is_default", [True, False])
+def test_mesh_first_reaches_redis_in_calls_with_a_client(site, is_default):
     cache, old = site.deploy("mesh-first"), site.open("redis")
+    client = None if is_default else old.client.get_client()
     cache.set("page", 1)
 
-    assert 1 == cache.delete_pattern("p*", client=None)
+    assert 1 == cache.delete_pattern("p*", client=client)
     assert None is old.get("page")
-    with cache.lock("job", timeout=60, client=None):
+    with cache.lock("job", timeout=60, client=client):
         assert not old.lock("job").acquire(blocking=False)
     assert "calls that meshcache lacks" in manage("report", fails=True)
 
