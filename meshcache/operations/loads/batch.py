@@ -432,7 +432,10 @@ class _BatchLoad:
         failed: BaseException = Absent()
         try:
             step = CallLoader(loader, scope, batch.timeout)
-            running = run_loader(self.region, step, leases.values(), keys=len(keys))
+            # Another host's lease would be given up whether or not anybody waits, and
+            # a loader that blocks its loop would then never have its keys stored.
+            local = (load for load in leases.values() if load.is_local)
+            running = run_loader(self.region, step, local, keys=len(keys))
             loaded = _check_mapping(batch.loader, (yield from running))
             self._check_shareable(scope)
             cost = monotonic() - started

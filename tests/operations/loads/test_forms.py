@@ -186,3 +186,25 @@ def test_a_waiter_takes_over_the_load_of_a_stalled_loop(time, until, is_batch):
         found = asyncio.run(main(thread))
 
     assert ("of the thread", "of the loop", "of the thread") == found
+
+
+@pytest.mark.slow
+def test_a_batch_that_blocks_its_loop_is_stored_on_other_hosts(
+    pair, name, owned_by, until, monkeypatch
+):
+    monkeypatch.setattr("meshcache.runtime.loading.loops.PING_AFTER", 0.0)
+    monkeypatch.setattr("meshcache.runtime.loading.loops.STALL_TIMEOUT", 0.0)
+    caller, owner = pair
+    key, loops = owned_by(owner, name), caller._runtime.loops
+
+    async def load_all(_keys):
+        loop = asyncio.get_running_loop()
+        until(lambda: loops.check_stalls() or not loops.busy or loops.is_stalled(loop))
+        loops.check_stalls()
+        caller._runtime.catch_up()
+        owner._runtime.catch_up()
+        return {key: "loaded"}
+
+    asyncio.run(caller.cache(name).aget_or_load_many([key], load_all))
+
+    assert "loaded" == owner.cache(name).get(key)
