@@ -1,9 +1,9 @@
 """What the operations of a running node use: its store, its caches and its engine.
 
 A `Runtime` starts no I/O thread and opens no socket. A `Runner` constructs it around an
-engine and a driver, and owns their threads: `cluster.ClusterRunner` for a member of a
-cluster, `local.LocalRunner` for a single process. Both are used once; `Node` creates
-new ones after a stop or a fork.
+engine and a driver, and owns their threads: `lifecycle.member` has that of a member of
+a cluster, and `lifecycle.local` that of a single process. Both are used once; `Node`
+creates new ones after a stop or a fork.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, final
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, final
 from uuid import uuid4
 
 from meshcache.clock import NEVER, monotonic, time_ns
@@ -27,6 +27,7 @@ from meshcache.engine.effects import (
     Send,
     TableChanged,
 )
+from meshcache.engine.engine import Engine
 from meshcache.engine.ops import (
     Awaited,
     Broadcast,
@@ -38,6 +39,7 @@ from meshcache.engine.ops import (
     ProbeHost,
 )
 from meshcache.host.memory import identify_kernel
+from meshcache.host.stores import StoreHandle
 from meshcache.model import (
     Member,
     ProcessKind,
@@ -64,21 +66,15 @@ from meshcache.store.near import Near
 from meshcache.store.outcomes import ABANDONED
 from meshcache.store.segment import Code
 from meshcache.threads import is_patched
+from meshcache.transport.connections import Connections
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Publish
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstreams
-    from meshcache.engine.engine import Engine
-    from meshcache.host.stores import StoreHandle
-    from meshcache.store.recovery.state import RecoveryState
-    from meshcache.transport.connections import Connections
 
 DEADLINE_GRACE: Final = 5.0
 """Seconds past an operation's deadline after which the I/O thread is presumed dead."""
 
 EventCallback: TypeAlias = Changed | TableChanged | Publish | MakeReport | Outbid
-Post: TypeAlias = Callable[["Engine", float], list[Effect]]
+Post: TypeAlias = Callable[[Engine, float], list[Effect]]
 
 
 class StoreChanged(NamedTuple):
@@ -204,8 +200,8 @@ class Runtime:
         self.gets = self.store.gets
         self.generations = self.store.shared.generations
         self.tags = self.store.shared.tags
-        self.recovery: RecoveryState = engine.recovery
-        self.upstreams: Upstreams = engine.upstreams
+        self.recovery = engine.recovery
+        self.upstreams = engine.upstreams
         self.connections = connections
         self.read_current: Final = engine.request_handler.read_current
         self.note_read: Final = engine.uses.noted.append
@@ -275,8 +271,7 @@ class Runtime:
     @property
     def table(self) -> Table:
         """This node's partition table."""
-        table: Table = self._engine.table
-        return table
+        return self._engine.table
 
     @property
     def routes(self) -> list[bytes]:
