@@ -37,9 +37,10 @@ from meshcache.operations.remote.retry import (
     find_turn,
 )
 from meshcache.operations.steps import Steps, run
-from meshcache.operations.timing import Subject, time_call
+from meshcache.operations.timing import CallTimer, Subject
 from meshcache.redaction import redact_key
 from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
+from meshcache.runtime.client import Call
 from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
@@ -332,15 +333,15 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
         try:
             replies = runtime.connections.exchange(call.parts, deadline)
         except BaseException:
-            time_call(runtime, "read", region.name, call, began).finish()
+            _time_read(region, runtime, call, began).finish()
             raise
         seconds, is_complete = perf_counter() - began, call.take(replies)
         if is_complete and seconds < SLOW_SECONDS:
             runtime.calls.count("read", seconds)
         elif is_complete:
-            time_call(runtime, "read", region.name, call, began).finish()
+            _time_read(region, runtime, call, began).finish()
         else:
-            timer = time_call(runtime, "read", region.name, call, began)
+            timer = _time_read(region, runtime, call, began)
             rest = Read(runtime, keys, copy=region.near_ttl != 0)
             steps = rest.read(
                 rest.resume_compiled(call, replies), region.outage_timeout
@@ -355,6 +356,14 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
         return value
     cached = _count_remote(region, runtime, region.near_key(key), got)
     return cached.value if cached is not None and cached.fresh else default
+
+
+def _time_read(region: Region, runtime: Runtime, call: Call, began: float) -> CallTimer:
+    """Return the timer of a *call* that *began* to wait at that `perf_counter`."""
+    timer = CallTimer(runtime)
+    timer.subject = Subject("read", region.name, call.list_hashes())
+    timer.add(call, None, perf_counter() - began)
+    return timer
 
 
 def look_up(

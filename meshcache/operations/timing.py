@@ -22,7 +22,6 @@ from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
 from meshcache.model import host_id_of
 from meshcache.redaction import redact_hash
-from meshcache.runtime.client import Call
 from meshcache.runtime.metrics.calls import SLOW_SECONDS, SlowCall
 from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
@@ -237,21 +236,3 @@ class CallTimer:
         if self.subject is None or not self.subject.hashes:
             return "handover", b""
         return "handover", self._runtime.routes[partition_of(self.subject.hashes[0])]
-
-
-def time_call(  # noqa: PLR0917
-    runtime: Runtime,
-    operation: str,
-    cache: str,
-    call: Call,
-    began: float,
-    verb: int | None = None,
-) -> CallTimer:
-    """Return the timer of a compiled call that has waited without a runner.
-
-    It *began* to wait at that time of `perf_counter`.
-    """
-    timer = CallTimer(runtime)
-    timer.subject = Subject(operation, cache, call.list_hashes(), verb)
-    timer.add(call, None, perf_counter() - began)
-    return timer

@@ -43,7 +43,6 @@ from meshcache.results import (
     Tier,
     TimedOut,
 )
-from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import (
@@ -88,7 +87,11 @@ def acquire_remote(
     got = read_copy(runtime, op.key, op.hashed) if copy else None
     if got is not None and got.version > op.newer_than:
         return got
-    first = None if op.loader else _start_take(runtime, op, copy=copy)
+    first = None
+    if runtime.client and not op.loader:
+        header = encode_lease_request(runtime.me.node_id, op.timeout, op.tags)
+        want = encode_want(op.key, op.newer_than)
+        first = runtime.client.acquire(((op.key, op.hashed),), copy, header, want)
     if first:
         until_turn = find_turn(runtime, first.parts, first.started)
         replies = [*(yield SendRequests(first.parts, until_turn))]
@@ -97,15 +100,6 @@ def acquire_remote(
     call = _Load(runtime, op, until, copy=copy)
     indexes = call.resume_compiled(first, replies) if first else [0]
     return (yield from call.look_up(indexes))[0]
-
-
-def _start_take(runtime: Runtime, op: LoadKey, *, copy: bool) -> Call | None:
-    """Return the compiled attempt at a key's value or lease, if there is one."""
-    if runtime.client is None:
-        return None
-    header = encode_lease_request(runtime.me.node_id, op.timeout, op.tags)
-    want = encode_want(op.key, op.newer_than)
-    return runtime.client.acquire(((op.key, op.hashed),), copy, header, want)
 
 
 def try_acquire_remote(

@@ -36,7 +36,6 @@ from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
 from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import NearStamp
-from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, ReplyItem
 
@@ -107,12 +106,6 @@ def decode_hit(item: ReplyItem) -> ReadResult | None:
     if status != HIT:
         return None
     return ReadResult(value, monotonic() + seconds, version, Tier.PEER, None)
-
-
-def _from_entry(entry: Entry | None, stamp: NearStamp | None) -> ReadResult | None:
-    if entry is None:
-        return None
-    return ReadResult(entry.value, entry.expires, entry.version, Tier.HOST, stamp)
 
 
 class Lookup(RemoteCall[ReadResult | Other]):
@@ -348,7 +341,8 @@ class Read(Lookup[Unanswered | None]):
             self.cause = "this host was paused, and has not caught up"
             self.abandoned.append(index)
         elif (entry := store.get(key, hashed, now)) is not None:
-            self.results[index] = _from_entry(entry, stamp)
+            value, version, expires = entry
+            self.results[index] = ReadResult(value, expires, version, Tier.HOST, stamp)
         elif not store.lacks(key, hashed, now, is_fetched=key in self.fetched):
             self.retry([index])
         yield from ()

@@ -15,7 +15,6 @@ from meshcache.store.changes import NOT_OURS
 from meshcache.store.partitions import State
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.wire.messages import Status, Verb
-from meshcache.wire.requests import WRITE
 from tests.engine.calls import KEYS, start
 from tests.engine.replication.test_failover_guards import encode
 from tests.engine.replication.test_two_holders import time_call
@@ -57,11 +56,14 @@ def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
     mesh.do(0, mesh.write, key, b"old")
     runtime = mesh.runtime(mesh.simulator.seats[0])
     upstream = runtime.upstreams.by_host[runtime.routes[partition_of(mesh.hash(key))]]
-    size = int(MIN_BYTES_PER_SECOND)
+    size, log = int(MIN_BYTES_PER_SECOND), writes.WriteLog()
+    region = mesh.cache(mesh.simulator.seats[0], "c").region
+    call = writes._Write(runtime, Verb.SET, [], [], region=region, log=log)
 
-    part = writes._build_request(upstream, WRITE, Verb.SET, [bytes(size)], 0.5)
+    parts = [call.build_request(upstream, [bytes(n)]) for n in (0, size)]
 
-    assert pytest.approx(1.5) == part.expires - part.sent_at
+    small, large = (part.expires - part.sent_at for part in parts)
+    assert pytest.approx(1.0) == large - small
 
 
 def test_a_bulk_read_misses_a_key_whose_delete_is_queued(world):
