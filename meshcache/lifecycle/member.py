@@ -249,6 +249,7 @@ class ClusterRunner(Runner):
                 or not is_linked
                 or self._unreached_at != NEVER
                 or self._silent_since
+                or not self._handle.is_current
                 or self._clock.has_stepped()
                 or self._transport.connections.has_closed_loop()
                 or any(map(has_cap, self._handle.store.headers))
@@ -323,6 +324,7 @@ class ClusterRunner(Runner):
         """Remove the stores of other secrets, unless this script has only read.
 
         A worker counts as a script while it may still lack the application's secret.
+        The first call of a memoized function writes a record, so it is not a read.
         """
         serves = self._kind is not ProcessKind.SCRIPT and not watcher.is_guessing
         if self._handle.path and (serves or self._has_written()):

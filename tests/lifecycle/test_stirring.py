@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 
 import pytest
@@ -25,7 +26,8 @@ def test_a_late_uvicorn_is_noticed_while_something_else_is_urgent(
     assert noticed.wait(PATIENCE)
 
 
-def test_a_store_that_finds_no_memory_ends_the_doze(make_node, monkeypatch, until):
+@pytest.mark.parametrize("fault", ["has no memory", "is removed"])
+def test_a_fault_of_the_store_ends_the_doze(make_node, monkeypatch, until, fault):
     monkeypatch.setattr(discovery, "DOZE_SECONDS", 0.0)
     node = make_node(directory_interval=0.01)
     node._runner.needs_housekeeping = lambda: False
@@ -43,6 +45,9 @@ def test_a_store_that_finds_no_memory_ends_the_doze(make_node, monkeypatch, unti
     rounds, node._runner.on_housekeeping = [0], count_round
     until(is_asleep)
     node._runner.on_housekeeping = tried.set
-    monkeypatch.setattr(member, "has_cap", lambda _header: True)
+    if fault == "is removed":
+        shutil.rmtree(node.find_store_folder())
+    else:
+        monkeypatch.setattr(member, "has_cap", lambda _header: True)
 
     assert tried.wait(PATIENCE)
