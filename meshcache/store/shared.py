@@ -92,7 +92,11 @@ class Shared:
     running_at_ms = SharedWord[int](SharedHeader.RUNNING_AT)
     """When a node last ran here; 0 if this host could not catch up after a restart."""
     is_restarting = SharedWord[int](SharedHeader.RESTARTING)
-    """Whether this host has yet to decide if the entries of its last run are valid."""
+    """Whether this host has yet to decide if the entries of its last run are valid.
+
+    If so, it is the millisecond at which its first process began to wait. A rebuilt
+    store, and one of release 0.7, have 1 until they are opened.
+    """
     tag_version = SharedWord[int](SharedHeader.TAGGED)
     clear_version = SharedWord[int](SharedHeader.CLEARED)
     """The versions from which no tag invalidation, and no clear, covers an entry."""

@@ -167,9 +167,11 @@ class RestartCheck:
     def _awaits_others(self, standings: dict[int, Standing], stopped_at: float) -> bool:
         """Return whether hosts that stopped with this one may yet bring their keys."""
         context, cursors = self._context, self._outbox.cursors.read().values()
+        # A job or a recycled worker may end sooner, so the next one goes on waiting.
+        since = min(context.started_at, self._shared.is_restarting / 1000)
         return (
             bool(self._shared.is_restarting and stopped_at and context.config.seeds)
-            and context.count_waited(context.started_at) < FOUNDING_TIMEOUT
+            and context.now < since + FOUNDING_TIMEOUT
             and not any(each.serves for each in standings.values())
             and any(
                 cursor.lost_at > stopped_at - JOINT_STOP_SECONDS

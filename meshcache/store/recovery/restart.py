@@ -76,7 +76,8 @@ def prepare_restart(shared: Shared, recovery: RecoveryState, clock: Clock) -> No
         record_unknown_writes(shared, recovery, claimed, clock)
         for partition in claimed:
             shared.floors[partition] = CLOSED
-        shared.is_restarting = True
+    if shared.is_restarting <= 1:
+        shared.is_restarting = max(int(1000 * clock.now), 2)
     lost_at = (shared.running_at_ms + 1) / 1000
     outbox.track_hosts(shared.list_hosts(), lambda _: lost_at, lost_at)
     outbox.track_hosts((), lambda _: lost_at, lost_at)

@@ -42,3 +42,16 @@ def test_a_host_that_returns_alone_serves_its_share_in_the_end(world):
     mesh.simulator.advance(FOUNDING_TIMEOUT + 1)
 
     assert 0 < len(call(mesh, "host-0", "aget_many", KEYS)) < len(KEYS)
+
+
+def test_short_processes_add_up_their_waits_for_the_others(world):
+    mesh = stop_together(world, 0)
+    for _ in range(3):
+        mesh.add_worker("host-0")
+        mesh.simulator.advance(FOUNDING_TIMEOUT / 3)
+        mesh.stop_host("host-0")
+    mesh.add_worker("host-0")
+    mesh.simulator.advance(FOUNDING_TIMEOUT / 3)
+
+    assert not mesh.places["host-0"].store.shared.is_restarting
+    assert call(mesh, "host-0", "aget_many", KEYS)
