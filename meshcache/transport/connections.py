@@ -100,7 +100,7 @@ class Connections:
         max_frame: the size of the largest reply that is accepted.
         encode_cancel: returns the frame that cancels a request.
         lacks_descriptors: returns whether to close idle connections before connecting.
-        first_wait: seconds for which a thread sleeps before it begins to poll.
+        first_wait: seconds for which a caller sleeps before it begins to poll.
     """
 
     def __init__(
@@ -130,17 +130,19 @@ class Connections:
         Unless all come promptly, several replies are read lazily, so the caller
         processes one while the other nodes are still working.
         """
-        pool = self._pool
+        pool, now = self._pool, monotonic()
         try:
             is_usual = parts and not (self._greenlets or parts[0].kind in WAITING_KINDS)
             # Compiled code knows no deadline, and sleeps through the whole first wait.
-            has_time = deadline - monotonic() >= pool.first_wait - POLL_INTERVAL
+            has_time = deadline - now >= pool.first_wait - POLL_INTERVAL
             if (is_usual and has_time) and (
                 replies := _exchange_at_once(parts, pool.idle, self._numbers)
             ):
                 if pool.closed:  # It may have missed the borrowed connections.
                     pool.sweep(())
                 return replies
+            for part in parts:
+                part.plan_first_check(now, pool.first_wait, deadline)
             waiting = self._exchange_slowly(parts, deadline)
             return (*waiting,) if len(parts) == 1 else waiting
         except BaseException:
@@ -193,12 +195,10 @@ class Connections:
                 if each.in_flight is None:
                     self._send(each, flags)
             if part.in_flight is not None:
+                until = part.check_at if all(p.in_flight for p in parts) else 0.0
                 with suppress(BlockingIOError):
-                    return self._receive(part, flags or part.was_silent)
-            now = monotonic()
-            if part.was_silent and not part.silent_since:
-                part.silent_since = now - self._pool.first_wait + POLL_INTERVAL
-            part.was_silent = False
+                    return self._receive(part, flags or part.was_silent, until)
+            part.was_silent, now = False, monotonic()
             must_stop = self._pool.closed and (
                 part.kind == LOAD or part.in_flight is None or now >= deadline
             )
@@ -237,13 +237,15 @@ class Connections:
         part.is_idle, part.reply = True, ()
         return pool.grow(address, lane if waits or pool.is_full(address) else None)
 
-    def _receive(self, part: PeerRequest, flags: int) -> Sequence[ReplyItem] | None:
+    def _receive(
+        self, part: PeerRequest, flags: int, until: float = 0.0
+    ) -> Sequence[ReplyItem] | None:
         """Return the reply to a request, or raise BlockingIOError."""
         assert part.in_flight is not None
         connection, number = part.in_flight
         while True:
             try:
-                reply = parse_reply(frame := connection.recv(flags))
+                reply = parse_reply(frame := connection.recv(flags, until))
             except BlockingIOError:
                 raise
             except OSError:
@@ -482,7 +484,8 @@ class Connections:
             else:
                 self._pool.discard(socket)
 
-        return Stream(loop, socket, self._numbers, self._encode_cancel, release)
+        cancel, wait = self._encode_cancel, self._pool.first_wait
+        return Stream(loop, socket, self._numbers, cancel, release, first_wait=wait)
 
     # --- closing -----------------------------------------------------------------
 

@@ -81,13 +81,13 @@ class SharedConnection:
                 self._break()
                 raise
 
-    def receive(self, slot: Slot, flags: int) -> bytes:
+    def receive(self, slot: Slot, flags: int, until: float) -> bytes:
         """Return the next frame of a slot, as `TcpSocket.recv` does."""
         socket, is_last = self.socket, False
         end = monotonic() + socket.patience
         try:
             while not (slot.frames or socket.closed or is_last):
-                is_last = bool(flags) or not self._wait(slot)
+                is_last = bool(flags) or not self._wait(slot, until)
                 if not slot.frames:
                     with self._lock:
                         self._read_frames()
@@ -98,7 +98,7 @@ class SharedConnection:
             return slot.frames.popleft()
         raise OSError(errno.ECONNRESET if socket.closed else errno.EAGAIN, "no reply")
 
-    def _wait(self, slot: Slot) -> bool:
+    def _wait(self, slot: Slot, until: float) -> bool:
         """Wait for the socket or for its watcher; return False after a timeout."""
         with self._lock:
             self._watcher = self._watcher or slot
@@ -106,8 +106,9 @@ class SharedConnection:
         if slot.frames:
             return True
         if self._watcher is slot or self.socket.channel.unsent:
+            # Only briefly: if another thread reads this one's frame, nothing wakes it.
             return self.socket.wait()
-        return slot.sleep(self.socket.patience)
+        return slot.sleep(max(self.socket.patience, until - monotonic()))
 
     def _stop_waiting(self, slot: Slot) -> None:
         with self._lock:
@@ -172,9 +173,9 @@ class Slot:
         """Send a frame."""
         self.connection.send(frame)
 
-    def recv(self, flags: int = 0) -> bytes:
+    def recv(self, flags: int = 0, until: float = 0.0) -> bytes:
         """Return the next frame for this request."""
-        return self.connection.receive(self, flags)
+        return self.connection.receive(self, flags, until)
 
     def sleep(self, seconds: float) -> bool:
         """Wait for `wake`; return False after *seconds*."""

@@ -82,7 +82,7 @@ class Pool:
         keyring: the keys that peers may use.
         max_frame: the size of the largest reply that is accepted.
         lacks_descriptors: returns whether to close idle connections before connecting.
-        first_wait: seconds for which compiled code waits for a reply.
+        first_wait: seconds for which a caller sleeps before it begins to poll.
 
     Attributes:
         idle: the connections that can be borrowed, which compiled code does too.

@@ -113,7 +113,7 @@ class Branch:
         """Send a frame."""
         self._splitter.send(frame, flags)
 
-    def recv(self, _flags: int) -> bytes:
+    def recv(self, _flags: int, _until: float = 0.0) -> bytes:
         """Return the next frame for this request, without blocking."""
         try:
             return self._splitter.take_frame(self.frames)

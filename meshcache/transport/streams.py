@@ -16,7 +16,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, final
 
 from meshcache import native
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.transport.interfaces import Upstream
 from meshcache.transport.splitting import Branch, Splitter
 from meshcache.transport.tcp import TcpSocket
@@ -64,6 +64,7 @@ class PeerRequest:
     A request `is_idle` while it is known to be unsent or answered. It `is_answered`
     also if the reply came after its caller had stopped waiting. If it `may_switch`, its
     caller stops waiting for a silent node once a sibling has answered.
+    Its caller, who has `asked_at` some time, need not check on it before `check_at`.
 
     A thread's request that was sent has its connection and number `in_flight`. The node
     `was_silent` if compiled code has already waited in vain.
@@ -90,6 +91,13 @@ class PeerRequest:
     is_torn: bool = False
     reply: Sequence[ReplyItem] | None = ()
     job: Future[list[Sequence[ReplyItem] | None]] | None = None
+    asked_at: float = 0.0
+    check_at: float = 0.0
+
+    def plan_first_check(self, now: float, first_wait: float, deadline: float) -> None:
+        """Let the caller sleep through a pause of the node, as by its CPU limit."""
+        self.asked_at = now
+        self.check_at = now if self.upstream.gone else min(now + first_wait, deadline)
 
     def may_run(self, now: float) -> bool:
         """Return whether this is a write that its owner may still execute."""
@@ -97,7 +105,9 @@ class PeerRequest:
 
     def is_overdue(self, deadline: float, now: float) -> bool:
         """Return whether to stop waiting. Call it every `POLL_INTERVAL` of silence."""
-        upstream, self.silent_since = self.upstream, self.silent_since or now
+        # The checks that were slept through count, but no pause of the caller's own.
+        skipped = max(min(now, self.check_at) - self.asked_at - POLL_INTERVAL, 0.0)
+        upstream, self.silent_since = self.upstream, self.silent_since or now - skipped
         silence = now - self.silent_since
         is_late = silence >= upstream.late_after
         may_be_slow = self.is_idle or self.kind not in WAITING_KINDS
@@ -167,6 +177,7 @@ class Stream:
         numbers: unique request numbers.
         encode_cancel: returns the frame that cancels a request.
         release: called when the stream closes.
+        first_wait: seconds of silence before a request is first checked.
 
     Raises:
         NotImplementedError: the loop does not support `add_reader`.
@@ -179,6 +190,8 @@ class Stream:
         numbers: Iterator[int],
         encode_cancel: Callable[[int], bytes],
         release: Release,
+        *,
+        first_wait: float,
     ) -> None:
         self._socket = socket
         self._splitter = Splitter(socket)
@@ -189,7 +202,8 @@ class Stream:
         self._queued: list[_Waiter] = []
         self._in_flight: dict[int, _InFlight] = {}
         self._leasing: dict[ReplyFuture, int] = {}
-        self._is_polling = False
+        self._first_wait = first_wait
+        self._check_at = NEVER
         self._is_batching = False
         self._is_broken = False
         self.closed = False
@@ -214,27 +228,34 @@ class Stream:
         future: ReplyFuture = loop.create_future()
         waiter = part, deadline, future
         part.is_idle = False
+        part.plan_first_check(monotonic(), self._first_wait, deadline)
         if part.kind not in MERGED_KINDS:
             part.reply = None
             self._send(_InFlight({}, [waiter]))
         else:
             self._queued.append(waiter)
             if len(self._in_flight) == len(self._leasing) and not self._is_batching:
-                self._flush_reads()
+                self._flush_reads(loop)
             elif len(self._queued) == 1:
-                loop.call_soon(self._flush_reads)
-        if not self._is_polling:
-            self._is_polling = True
-            loop.call_later(POLL_INTERVAL, self._expire_requests, loop)
+                loop.call_soon(self._flush_reads, loop)
+        self._schedule_check(loop, part.check_at)
         return future
 
+    def _schedule_check(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
+        """Have the requests checked *at* a time, or sooner if bytes are unsent."""
+        soonest = (now := monotonic()) + POLL_INTERVAL
+        at = soonest if self._socket.channel.unsent else max(at, soonest)
+        if at < self._check_at:
+            self._check_at = at
+            loop.call_later(at - now, self._expire_requests, loop, at)
+
     @native.cleanup(_break)
-    def _flush_reads(self) -> None:
+    def _flush_reads(self, loop: asyncio.AbstractEventLoop) -> None:
         while self._queued and not self.closed:
             if len(self._queued) == 1:
                 self._send(_InFlight({}, self._queued))
                 self._queued = []
-                return
+                break
             merged, others = _InFlight({}, []), []
             reader = [*_split_read(self._queued[0][0])[1]]
             for waiter in self._queued:
@@ -247,6 +268,8 @@ class Stream:
                     merged.waiters.append(waiter)
             self._send(merged)
             self._queued = others
+        if self._socket.channel.unsent:
+            self._schedule_check(loop, 0.0)
 
     def _send(self, sent: _InFlight) -> None:
         number = next(self._numbers) & U32_MAX
@@ -346,9 +369,11 @@ class Stream:
         return sent + self._queued
 
     @native.cleanup(_break)
-    def _expire_requests(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _expire_requests(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
         """Abandon the requests that are late, or whose node is gone."""
-        now = monotonic()
+        if at != self._check_at:
+            return  # An earlier check has replaced this one.
+        now, self._check_at = monotonic(), NEVER
         self._receive()  # This also flushes unsent bytes.
         if self.closed:
             return  # The connection may belong to another thread by now.
@@ -363,9 +388,8 @@ class Stream:
                     is_awaited = True
             if not is_awaited:
                 del self._in_flight[number]
-        self._is_polling = bool(self._in_flight or self._queued)
-        if self._is_polling:
-            loop.call_later(POLL_INTERVAL, self._expire_requests, loop)
+        if waiters := self._list_waiters():
+            self._schedule_check(loop, min(part.check_at for part, _, _ in waiters))
 
     def _abandon(self, future: ReplyFuture) -> None:
         if not future.done():

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Final, Protocol, final
 from weakref import WeakSet
 
+from meshcache.clock import monotonic
 from meshcache.config.address import parse
 from meshcache.forks import delay_forks
 from meshcache.threads import wait_for_socket
@@ -114,13 +115,14 @@ class TcpSocket:
         with suppress(BlockingIOError):
             self.channel.send(frame, flags or isinstance(self.channel, Channel))
 
-    def wait(self) -> bool:
-        """Wait until `recv` can make progress; return False after `patience`."""
+    def wait(self, until: float = 0.0) -> bool:
+        """Wait until `recv` can make progress; return False if that takes too long."""
         fd, is_sending = self.fileno(), bool(self.channel.unsent)
-        return fd < 0 or wait_for_socket(fd, self.patience, is_sending=is_sending)
+        seconds = max(self.patience, until - monotonic())
+        return fd < 0 or wait_for_socket(fd, seconds, is_sending=is_sending)
 
-    def recv(self, flags: int = 0) -> bytes:
-        """Return the next frame.
+    def recv(self, flags: int = 0, until: float = 0.0) -> bytes:
+        """Return the next frame. Wait for `patience`, or *until* a later time.
 
         Raises:
             BlockingIOError: no frame arrived in time or, with *flags*, none is ready.
@@ -132,7 +134,7 @@ class TcpSocket:
             if channel.unsent:
                 channel.flush(1)
             # This reads once more after a timeout, as it may have waited for the GIL.
-            is_last = flags or not self.wait()
+            is_last = flags or not self.wait(until)
             try:
                 frame = channel.take(1)
             except BlockingIOError:

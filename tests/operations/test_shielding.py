@@ -142,10 +142,10 @@ def test_a_signal_that_interrupts_the_wait_leaves_the_write_running(
 ):
     receive, signals = connections.Connections._receive, []
 
-    def interrupt(self, part, flags):
+    def interrupt(self, part, flags, *others):
         if part.kind in {WRITE, REPLICATE} and not flags and signals:
             raise signals.pop()
-        return receive(self, part, flags)
+        return receive(self, part, flags, *others)
 
     monkeypatch.setattr(connections, "_exchange_at_once", lambda *_: None)
     monkeypatch.setattr(connections.Connections, "_receive", interrupt)

@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -19,12 +20,12 @@ from typing import Any
 import pytest
 
 from meshcache.clock import monotonic
-from meshcache.config import Config
+from meshcache.config import Config, timers
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.model import Member, NodeId, PortState, State
 from meshcache.transport.connections import Connections
-from meshcache.transport.pool import DELIVERY_TIMEOUT, MAX_BORROWED
+from meshcache.transport.pool import DELIVERY_TIMEOUT, MAX_BORROWED, Lane
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.tcp import TcpSocket
 from meshcache.transport.zeromq import ZmqTransport
@@ -639,3 +640,81 @@ def test_a_deadline_before_the_end_of_the_first_wait_holds(node):
     has_ended.set()
 
     assert [None] == [*replies]
+
+
+@pytest.fixture
+def checks(monkeypatch):
+    """The requests on which a caller has woken up to check, once for each time."""
+    checked, is_overdue = [], PeerRequest.is_overdue
+
+    def check(part, deadline, now):
+        if part.in_flight or not part.is_idle:  # It is not waiting for a connection.
+            checked.append(part)
+        return is_overdue(part, deadline, now)
+
+    monkeypatch.setattr(PeerRequest, "is_overdue", check)
+    return checked
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_a_caller_sleeps_through_a_pause_of_the_other_host(
+    node, read, checks, monkeypatch, is_compiled
+):
+    monkeypatch.setattr(timers, "THROTTLED_SECONDS", PATIENCE / 2)
+    if not is_compiled:
+        monkeypatch.setattr(
+            f"{Connections.__module__}._exchange_at_once", lambda *_: ()
+        )
+    mine, owner = connections_of(node(request_timeout=2 * PATIENCE)), node()
+    mine.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+    owner.before = lambda: time.sleep(3 * POLL_INTERVAL)
+
+    assert [[b"key"]] == values(read(mine, owner.part(b"key")))
+    assert [] == checks
+
+
+def test_only_one_thread_of_a_shared_connection_checks_during_a_pause(
+    node, checks, monkeypatch
+):
+    mine, owner = connections_of(node()), node()
+    monkeypatch.setattr("meshcache.transport.pool.Pool.is_full", lambda *_: True)
+    mine.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+    mine._pool.first_wait, owner.silent = PATIENCE, True
+    watcher = mine._pool.open_slot(owner.upstream.address, Lane.QUICK, 0)
+    watcher.connection._watcher = watcher
+
+    replies = mine.exchange([owner.part(b"key")], monotonic() + 0.07)
+    watcher.connection.close_slot(watcher)
+
+    assert [None] == [*replies]
+    assert 1 == len(checks)
+
+
+def test_a_task_keeps_its_deadline_while_another_sleeps_for_longer(node):
+    mine, owner = connections_of(node()), node()
+    mine.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+    mine._pool.first_wait, owner.silent = 6 * PATIENCE, True
+
+    async def read_both():
+        first = mine.aexchange([owner.part(b"a")], monotonic() + 6 * PATIENCE)
+        patient = asyncio.create_task(first)
+        while len(owner.asked) < 2:  # noqa: ASYNC110 - another thread adds to it
+            await asyncio.sleep(0.001)
+        second = mine.aexchange([owner.part(b"b")], monotonic() + 0.01)
+        return await asyncio.wait_for(second, PATIENCE), patient.done()
+
+    assert ([None], False) == asyncio.run(read_both())
+
+
+@pytest.mark.parametrize(
+    ("checked_at", "silence"), [(0.12, 0.1), (5, 0.1), (0.05, 0.03)]
+)
+def test_the_first_wait_counts_as_silence_but_a_pause_of_the_caller_does_not(
+    node, checked_at, silence
+):
+    part = node().part(b"key")
+    part.plan_first_check(100.0, 0.12, deadline=200.0)
+
+    part.is_overdue(200.0, now := 100.0 + checked_at)
+
+    assert pytest.approx(silence) == now - part.silent_since
