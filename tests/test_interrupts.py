@@ -22,6 +22,7 @@ import pytest
 import meshcache
 from meshcache import native
 from meshcache.clock import NEVER
+from meshcache.engine.replication import pushes
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.store.layout import ROW_WORDS, Row
 from meshcache.transport import pool as pools
@@ -34,6 +35,7 @@ from tests.conftest import (
     wait_until,
 )
 from tests.interrupts import interrupt, trace_points
+from tests.test_replicas import read_replica
 
 IS_LONG = bool(os.environ.get("TESTS_LONG"))
 SAMPLE = 4
@@ -189,7 +191,7 @@ class Scene:
         self.function = self.caches[0].memoize(double)
         self.key = 0
 
-    def prepare_call(self, owner):
+    def prepare_call(self, owner, *, has_copy=True):
         mine, theirs = self.caches
         self.key = next(
             key for key in itertools.count(self.key + 1) if self.is_owned(key, owner)
@@ -199,7 +201,8 @@ class Scene:
             time.sleep(0.002)
         elif self.kind not in LOADS:
             mine.set(self.key, 1, tags="red")
-            theirs.get(self.key)
+            if has_copy:
+                theirs.get(self.key)
         return self.call
 
     def is_owned(self, key, owner):
@@ -261,6 +264,52 @@ def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name, unrai
 
     print(f"{kind}: {count} exceptions")
     assert count
+
+
+@pytest.mark.parametrize("hosts", [1], ids=["backups"], indirect=True)
+@pytest.mark.parametrize(
+    ("owner", "has_copy"),
+    [(0, False), (0, True), (1, False)],
+    ids=["here", "copied", "there"],
+)
+@pytest.mark.parametrize("kind", ["set", "incr"])
+def test_an_interrupted_write_reaches_its_backup_if_its_owner_has_it(  # noqa: PLR0917
+    hosts, kind, owner, has_copy, name, unraisable, monkeypatch
+):
+    # The owner's regular check would repair any backup.
+    monkeypatch.setattr(pushes, "MIN_CHECK_INTERVAL", NEVER)
+    scene, rng = Scene(hosts, kind, name), random.Random(kind)
+    writer, keys = hosts[0]._runtime, []
+
+    def prepare_call():
+        return scene.prepare_call(hosts[owner], has_copy=has_copy)
+
+    def is_backed_up():
+        entries = (read_replica(node, name, scene.key) for node in hosts)
+        is_idle = not (writer.detached.by_key or writer.recovery.pending)
+        return is_idle and len({entry and entry.value for entry in entries}) == 1
+
+    prepare_call()()
+    points = trace_points(prepare_call())
+    route = [point for point in points if point.code.co_qualname.startswith("Write.")]
+    assert "run_now" in {point.code.co_name for point in route}
+    for point in points if IS_LONG else route + rng.sample(points, SAMPLE):
+        kept = interrupt(prepare_call(), point, TimeIsUp)
+        if unraisable:
+            unraisable.clear()
+            gc.collect()
+        end = time.monotonic() + PATIENCE
+        while not is_backed_up():
+            assert time.monotonic() < end, f"the backup differs after {point}"
+            time.sleep(0.001)
+        # A set that cannot be finished is delivered as a delete.
+        allowed = {2} if kept is None else {1, 2, None} if kind == "set" else {1, 2}
+        assert scene.caches[owner].get(scene.key) in allowed, point
+        scene.check(point)
+        keys.append(scene.key)
+
+    mine, theirs = scene.caches
+    wait_until(lambda: mine.get_many(keys) == theirs.get_many(keys))
 
 
 @pytest.mark.parametrize("owner", [0, 1])

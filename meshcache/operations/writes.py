@@ -31,8 +31,9 @@ from meshcache.errors import (
     PeerUnavailable,
     ValueTooLarge,
 )
-from meshcache.hashing import key_hash
+from meshcache.hashing import key_hash, partition_of
 from meshcache.lifecycle.lifecycle import NodeState
+from meshcache.model import store_of
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
 from meshcache.operations.outbox import (
@@ -457,7 +458,15 @@ def write_now(
     region: Region, runtime: Runtime, verb: Verb, item: Change, hashed: int
 ) -> WriteResult | None:
     """Do `write_one` on this thread, by `Write.run_now`; None if that does nothing."""
-    result = Write(region, runtime, verb, (item,)).run_now(hashed)
+    try:
+        result = Write(region, runtime, verb, (item,)).run_now(hashed)
+    except BaseException:
+        # After an interrupt between two stages, nobody else would tell the backup.
+        if runtime.has_backups and not runtime.closed:
+            route = runtime.routes[partition_of(hashed)]
+            owner = runtime.me.store if runtime.store.holds(hashed) else store_of(route)
+            leave_to_stream(runtime, [ExecutedWrite(item.key, hashed, owner, None)])
+        raise
     if type(result) is WriteResult and result.status <= Status.HIT:
         return result
     return None if result is None else resolve_result(region, verb, item, result)
