@@ -1,14 +1,17 @@
 """An application that runs on any release and evaluates one expression per line."""
 
+import itertools
 import json
 import logging
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from importlib import import_module
 from threading import Event
+from types import SimpleNamespace
 from uuid import UUID
 
 import meshcache
@@ -25,7 +28,7 @@ SAMPLES = [
     *(None, True, -(2**70), 1.5, "tea", b"\0" * 100_000, (1, [2]), {"a": {1, 2}}),
     *(Decimal("1.10"), UUID(int=7), datetime(2020, 1, 2, tzinfo=UTC), Point(1, 2)),
 ]
-database = {}
+database, witnessed = {}, []
 pool, may_finish, loading, loads = ThreadPoolExecutor(10), Event(), [], []
 
 
@@ -97,9 +100,71 @@ def finish_loads():
     return [load.result() for load in loads]
 
 
+class Traffic:
+    """Threads that raise shared counters, and store values under keys of their own.
+
+    Attributes:
+        counts: each increment's key, start, end, and result or kind of failure.
+        stored: the key of each confirmed value, and when it was confirmed.
+    """
+
+    def __init__(self, host, counters):
+        self.counts, self.stored, self._has_ended = [], [], Event()
+        self._host, self._counters, self._numbers = host, counters, itertools.count()
+        self._threads = [pool.submit(self._run) for _ in range(4)]
+
+    def _run(self):
+        counters, values = cache("counters"), cache("values")
+        while not self._has_ended.wait(0.1):
+            number = next(self._numbers)
+            key, began = number % self._counters, time.monotonic()
+            result = attempt(counters.incr, key)
+            self.counts.append((key, began, time.monotonic(), result))
+            key = f"{self._host}:{number}"
+            if attempt(values.set, key, key) not in {"refused", "in doubt"}:
+                self.stored.append((key, time.monotonic()))
+
+    def list_results(self, since):
+        return [(key, result) for key, began, _, result in self.counts if began > since]
+
+    def end(self):
+        self._has_ended.set()
+        for thread in self._threads:
+            thread.result()
+        return self.counts, self.stored
+
+
+def attempt(write, *arguments):
+    try:
+        return write(*arguments)
+    except meshcache.PeerTimeout:
+        return "in doubt"
+    except meshcache.PeerUnavailable:
+        return "refused"
+
+
+def watch_backups():
+    """Record whether each acknowledgement of this host's writes became a witness."""
+    backups = import_module("meshcache.operations.remote.backups")
+    record = backups._record_witness
+
+    def record_witness(runtime, owner, reply, sent_at):
+        table = SimpleNamespace(witnessed_until_ms=0, unconfirmed_loss=0)
+        store = SimpleNamespace(backups=table, shared=runtime.store.shared)
+        record(SimpleNamespace(store=store), owner, reply, sent_at)
+        if owner == store.shared.host:
+            witnessed.append(bool(table.witnessed_until_ms))
+        record(runtime, owner, reply, sent_at)
+
+    backups._record_witness = record_witness
+
+
+def count_alive():
+    return sum(member.state.name == "ALIVE" for member in node.members())
+
+
 def is_settled(members):
-    alive = sum(member.state.name == "ALIVE" for member in node.members())
-    return alive == members and getattr(node, "settled", node.ready)
+    return count_alive() == members and getattr(node, "settled", node.ready)
 
 
 if __name__ == "__main__":
