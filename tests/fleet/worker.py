@@ -187,7 +187,11 @@ class Worker:
         self._end_call(*call, "cancelled", None)
 
     def _end_call(self, name, kind, owners, outcome, result):
-        has_failed = outcome != "ok" or (kind in {"set_many", "untouched"} and result)
+        has_failed = (
+            outcome != "ok"
+            or (kind in {"set_many", "untouched"} and result)
+            or (kind == "find_saved" and not result)  # A stopped node's reads miss.
+        )
         if result == REFUSED:
             outcome, result = REFUSED, None
         elif has_failed and (self._node._stopped or self._runtime.closed):

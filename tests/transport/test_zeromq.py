@@ -619,11 +619,12 @@ def test_a_member_with_an_endless_message_is_disconnected(peer):
 @needs_byte_counts
 def test_a_peer_with_an_endless_reply_is_disconnected(peer):
     ann = peer(insecure=True, **SMALL)
-    with socket.create_server(("127.0.0.1", 0)) as listening, in_turn(ann):
+    with socket.create_server(("127.0.0.1", 0)) as listening:
         ann.send(f"127.0.0.1:{listening.getsockname()[1]}", b"ask")
-        stranger, _ = listening.accept()
-        stranger.sendall(GREETING)
-        shake_hands(stranger, b"ROUTER")
+        with in_turn(ann):  # Only one thread may use a transport.
+            stranger, _ = listening.accept()
+            stranger.sendall(GREETING)
+            shake_hands(stranger, b"ROUTER")
     with closing(stranger):
         flood(stranger, lambda: stranger.sendall(part(bytes(50_000), more=True)), ann)
 
