@@ -458,6 +458,11 @@ desk_close(PyObject *object, PyObject *arguments)
     desk_lock(self);
     for (size_t fd = 0; fd < self->room; fd++) {
         channel *of = self->callers[fd].by;
+        if (of && !of->open) { /* The caller may have finished, and written. */
+            fork_gate_close();
+            channel_pull(of, MSG_DONTWAIT, NULL, 0);
+            fork_gate_open();
+        }
         if (of && of->open)
             channel_tell(of, MSG_DONTWAIT, frame, (size_t)size);
         if (of)

@@ -194,6 +194,7 @@ def connect(
         connection.patience = patience
         socket.setblocking(False)
         _shake_hands(connection, is_unwanted)
+        _require_open(socket)
         socket.setblocking(True)
     except (OSError, ValueError) as error:
         if socket is not None:
@@ -217,6 +218,16 @@ def _shake_hands(connection: TcpSocket, is_unwanted: Callable[[float], bool]) ->
             silence += connection.patience
             if silence >= HANDSHAKE_TIMEOUT or is_unwanted(silence):
                 raise BlockingIOError(errno.EAGAIN, "the handshake got no answer")
+
+
+def _require_open(socket: Socket) -> None:
+    """Raise if the server has closed before the handshake's end, without a goodbye.
+
+    A write on that connection would be in doubt.
+    """
+    with suppress(BlockingIOError):
+        if not socket.recv(1, network.MSG_PEEK):
+            raise ConnectionResetError(errno.ECONNRESET, "the other end has closed")
 
 
 def connect_with_keyring(

@@ -173,9 +173,8 @@ class TcpServer:
             pass
         self._send_late_replies()
         for fd, client in list(self._clients.items()):
-            if fd not in self._handshaking:
-                with suppress(OSError):
-                    self._send(client, GOODBYE)
+            with suppress(OSError):
+                self._say_goodbye(client)
             self._drop(fd)
         if self._compiled is not None:
             self._compiled.close(GOODBYE)
@@ -185,6 +184,13 @@ class TcpServer:
             listener.close()
         for fd in {self._waker, self._wake_fd}:
             os.close(fd)
+
+    def _say_goodbye(self, client: _Client) -> None:
+        if not (channel := client.socket.channel).open:
+            with delay_forks():  # The caller may have finished, and written.
+                channel.take(1)
+        if channel.open:
+            self._send(client, GOODBYE)
 
     def after_fork_in_child(self) -> None:
         """Close the connections that the compiled thread has accepted."""

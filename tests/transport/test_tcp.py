@@ -8,6 +8,7 @@ import resource
 import socket
 import ssl
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -154,6 +155,40 @@ def test_recv_detects_a_closed_server(echo):
         caller.recv()
 
     assert not isinstance(raised.value, BlockingIOError)
+
+
+@pytest.mark.parametrize("is_caller_late", [False, True])
+def test_a_server_that_closes_in_a_handshake_leaves_no_request_in_doubt(
+    guarded, monkeypatch, is_caller_late
+):
+    server, shake_hands = guarded.server, tcp._shake_hands
+    listener = listen("127.0.0.1", 0)
+    guarded.port = listener.getsockname()[1]
+
+    def close_meanwhile(caller, is_unwanted):
+        with pytest.raises(BlockingIOError):
+            caller.channel.shake()
+        server.add_listener(listener)
+        assert caller.wait()  # For the server's half.
+        if is_caller_late:
+            server.close()
+            shake_hands(caller, is_unwanted)
+            return
+
+        def finish_after_the_threads():
+            if threading.current_thread() is threading.main_thread():
+                shake_hands(caller, is_unwanted)
+
+        server._send_late_replies = finish_after_the_threads
+        server.close()
+
+    monkeypatch.setattr(tcp, "_shake_hands", close_meanwhile)
+
+    if is_caller_late:
+        with pytest.raises(Lost):
+            guarded.caller()
+    else:
+        assert GOODBYE == guarded.caller().recv()
 
 
 @pytest.mark.parametrize("key", [None, b"another" * 4 + b"key."])
