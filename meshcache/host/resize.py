@@ -120,7 +120,7 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> in
     room = reserved - layout.logs_at
     words[SMALL + Ring.ROOM] = min(room, layout.small_bytes)
     words[MAIN + Ring.ROOM] = room - words[SMALL + Ring.ROOM]
-    write = handle.open(number, memory)[0].write
+    segment, _, _, lock = handle.open(number, memory)
 
     before, lost = handle.memory(number), 0
 
@@ -131,18 +131,26 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> in
         newest = max(old[Words.STAMPED], store.shared.words[SharedHeader.NEWEST_MARK])
         words[Words.STAMPED] = newest
         old[Words.STAMPED] = newest + _VERSIONS
-        lost = _copy(handle, number, before, write, words)
+        lost = _copy(handle, number, before, segment.write, words)
         words[Words.STAMPED] = max(words[Words.STAMPED], old[Words.STAMPED])
         words[Words.TOKENS] = old[Words.TOKENS]
         _drop_replicas(handle, number)
         rows = store.rows[number]
         for at in range(len(rows)):
             rows[at] = 0  # Callers that wait for a load ask again.
-        # Readers of the old file must miss, as it receives no more writes.
         start, size = Layout.of(old).index_at, SET_BYTES * Index(before).count_sets()
-        view_shared(before)[start : start + size] = bytes(size)
-        fresh.replace(path / str(number))
-        old[Words.MOVED] = 1
+        index, empty = view_shared(before)[start : start + size], bytes(size)
+        # A miss in the old file must not count before it is marked, nor a hit after
+        # the new one was written. These locks hold off this process and the others.
+        with store.following:
+            if not lock.try_lock():
+                raise LockUnavailable
+            try:
+                fresh.replace(path / str(number))
+                old[Words.MOVED] = 1
+                index[:] = empty
+            finally:
+                lock.free()
 
     for pause in store.with_segment_lock(number, move):
         time.sleep(pause)

@@ -111,10 +111,10 @@ class Store:
             empties its key's partition, so that the old value is not served.
         lock_retries: how often this process has retried a segment's lock.
         closed: whether this process has left the store.
+        following: held while this process switches to a resized segment.
     """
 
     __slots__ = (
-        "_following",
         "_guard",
         "_invalidation_count",
         "_is_mark_blocked",
@@ -126,6 +126,7 @@ class Store:
         "closed",
         "coherence",
         "copies",
+        "following",
         "gets",
         "headers",
         "is_alive",
@@ -169,7 +170,7 @@ class Store:
         self.gets: Final = [segment.get for segment in self.segments]
         self.writes: Final = [segment.write for segment in self.segments]
         self._reopen = reopen
-        self._following = allocate_lock()
+        self.following = allocate_lock()
         self._guard = guard
         self._reserver = reserver
         self._stuck = [-1] * len(segments)
@@ -766,7 +767,7 @@ class Store:
                     self._follow(number)
 
     def _follow(self, number: int) -> None:
-        with self._following:
+        with self.following:
             # Only once: two objects would not exclude each other's threads.
             if not self.headers[number][Words.MOVED]:
                 return

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from meshcache.clock import time_ns
@@ -11,7 +13,7 @@ from meshcache.host.stores import open_store
 from meshcache.store.changes import DONE, Clock, apply_write
 from meshcache.store.layout import CLOSED, SharedHeader
 from meshcache.store.partitions import PartitionEvent, State, apply_event, state_of
-from meshcache.store.segment import Code
+from meshcache.store.segment import Code, look_in_segment
 from meshcache.wire.messages import Change, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
 
@@ -118,4 +120,29 @@ def test_a_lingering_store_is_not_resized_before_it_is_reopened(path):
     resize_if_needed(place)
 
     assert (size_of(place), read(place, KEYS[0])) == (2 * SIZE, b"kept")
+    place.leave()
+
+
+def test_no_moment_of_a_resize_makes_a_stored_key_look_absent(path):
+    place = opened(open_store(path, SIZE))
+    store, keys, absent = place.store, KEYS[:40], set()
+    for key in keys:
+        write(place, key, b"kept")
+
+    def read_at_each_line(frame, _event, _argument):
+        if frame.f_code.co_name != "move":
+            return None
+        for key in keys:
+            found = look_in_segment(store.segments, store.shared, key, key_hash(key), 0)
+            absent.update([key] * (found is None))
+        return read_at_each_line
+
+    store.shared.processes[1], tracer = 2 * SIZE, sys.gettrace()
+    sys.settrace(read_at_each_line)
+    try:
+        resize_if_needed(place)
+    finally:
+        sys.settrace(tracer)
+
+    assert (2 * SIZE, set()) == (size_of(place), absent)
     place.leave()
