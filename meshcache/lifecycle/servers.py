@@ -130,7 +130,9 @@ def _list_own_calls() -> _Stack:
 
 def _list_main_calls() -> _Stack:
     frames = _read_frames(sys._current_frames)  # noqa: SLF001
-    return _list_calls(frames.get(threading.main_thread().ident or 0))
+    main = frames.get(threading.main_thread().ident or 0)
+    frames.clear()  # It is in a cycle, and would keep the locals of all threads.
+    return _list_calls(main)
 
 
 def _is_in(calls: _Stack, *prefixes: str) -> bool:
