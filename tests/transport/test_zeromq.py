@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ import zmq
 from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.errors import ConfigError
+from meshcache.transport import descriptors
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.links import MAX_QUEUE_AGE, MAX_QUEUED
 from meshcache.transport.sockets import FRAMES_PER_TURN
@@ -976,14 +978,23 @@ def test_one_process_can_run_several_secured_transports(peer):
 
 
 @pytest.fixture
-def few_descriptors() -> Iterator[None]:
-    """Let this process open 128 files more, and no others."""
-    gc.collect()  # What other tests have left would count, and close at any time.
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with Path(os.devnull).open() as lowest:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (lowest.fileno() + 128, hard))
-    yield
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+def few_descriptors(monkeypatch) -> Iterator[None]:
+    """Let this process open 128 files more, and hide those that it has open now."""
+    gc.collect()  # What other tests have left would close at any time.
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    count_open = descriptors._count_open
+    highest = max(int(path.name) for path in Path("/dev/fd").iterdir())
+    with ExitStack() as stack:
+        # The limit is on a file's number, so the gaps between the numbers are filled.
+        while (last := stack.enter_context(Path(os.devnull).open()).fileno()) < highest:
+            pass
+        hidden = count_open()
+        seen = SimpleNamespace(**vars(resource) | {"getrlimit": lambda _: (128, 128)})
+        monkeypatch.setattr(descriptors, "resource", seen)
+        monkeypatch.setattr(descriptors, "_count_open", lambda: count_open() - hidden)
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (last + 1 + 128, limits[1]))
+        yield
 
 
 def work_as_an_application() -> None:
