@@ -370,9 +370,9 @@ class Swim:
             self._view.prove_dead(node_id, epoch)
         return self._effects()
 
-    def retry_seeds(self, node_id: NodeId, now: float) -> None:
-        """Contact the seeds again at which a node had answered that has left."""
-        self._seeds.retry(node_id, now)
+    def retry_seeds(self, member: Member, now: float) -> None:
+        """Contact the seeds again that belong to a member that has gone."""
+        self._seeds.retry(member, now)
 
     def expire_unlinked(self, node_id: NodeId, now: float) -> None:
         """Let the next tick declare a suspect dead, if its connection is lost."""

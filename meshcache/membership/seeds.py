@@ -10,7 +10,7 @@ import random
 from collections.abc import Collection, Iterable
 from typing import Final, final
 
-from meshcache.model import NodeId
+from meshcache.model import Member, NodeId
 
 MAX_SEEDS: Final = 256
 """Discovery may return thousands of addresses, and any few are enough."""
@@ -72,11 +72,14 @@ class Seeds:
             self._retry[address] = self._interval
             self._plan(address, now, self._interval)
 
-    def retry(self, node: NodeId, now: float) -> None:
-        """Contact the addresses at which *node* had answered as if they were new."""
-        for address in [a for a, each in self.responders.items() if each == node]:
-            self._retry[address] = _FIRST_RETRY
-            self._plan(address, now, _FIRST_RETRY)
+    def retry(self, member: Member, now: float) -> None:
+        """Contact the seeds that have led to *member*, or may, as if they were new."""
+        machine = member.address.rpartition(":")[0]
+        for address in self._retry:
+            has_answered = self.responders.get(address) == member.node_id
+            if has_answered or address.rpartition(":")[0] == machine:
+                self._retry[address] = _FIRST_RETRY
+                self._plan(address, now, _FIRST_RETRY)
 
     def deadline(self) -> float | None:
         """Return when the next address is due."""

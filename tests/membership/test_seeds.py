@@ -4,6 +4,7 @@ import random
 from itertools import pairwise
 
 from meshcache.membership.seeds import MAX_SEEDS, Seeds
+from meshcache.model import Member, NodeId, State
 
 
 def contacts(seeds: Seeds, until: float, *, alone: bool, answers=False) -> list[float]:
@@ -72,3 +73,15 @@ def test_seeds_are_bounded_and_deduplicated():
     seeds.replace(["a", "a", *map(str, range(1000))], 0.0)
 
     assert MAX_SEEDS == len(seeds.due(0.0, alone=True))
+
+
+def test_only_the_seeds_on_the_machine_of_a_member_that_has_gone_are_due_early():
+    seeds = Seeds(15.0, random.Random(1))
+    seeds.replace(["10.0.0.1:7946", "10.0.0.2:7946"], 0.0)
+    for address in seeds.due(0.0, alone=False):
+        seeds.handle_ack(address, 0.0)
+    gone = Member(NodeId(bytes(16)), 1, 0, State.LEFT, "10.0.0.2:17950", "", "pod", 0)
+
+    seeds.retry(gone, 1.0)
+
+    assert ["10.0.0.2:7946"] == seeds.due(2.0, alone=False)

@@ -43,6 +43,9 @@ MAX_TOLD_SIBLINGS: Final = 16
 KNOWN_TO_ALL_NS: Final = 5 * 10**9
 """The age from which every member has heard of a node."""
 
+FEW_HOSTS: Final = 8
+"""Among more hosts, some node is always about to contact each seed."""
+
 
 def is_dispensable(me: Member, staying: list[Member], wall_ns: int) -> bool:
     """Return whether no node would drop a host because *me* leaves it."""
@@ -276,10 +279,19 @@ class Cluster:
             self.peers.drop(member)
             if member.state is State.DEAD and member.host_id not in self.peers.host_ids:
                 self.silences.record_failure(member.store, self._context.now)
-            if self.peers.host_ids.keys() <= {self._context.me.host_id}:
-                # It may have left before it had named its siblings.
-                self.swim.retry_seeds(member.node_id, self._context.now)
+            self._look_for_host(member)
             self.member_gone.emit(member)
+
+    def _look_for_host(self, gone: Member) -> None:
+        """Contact the seeds of a host whose last known node has gone.
+
+        That node may not have named its siblings yet. Or the host restarts while its
+        name server is down, and cannot find the others by itself.
+        """
+        others = self.peers.host_ids.keys() - {self._context.me.host_id}
+        is_last = gone.host_id not in {self._context.me.host_id, *others}
+        if not others or (is_last and len(others) <= FEW_HOSTS):
+            self.swim.retry_seeds(gone, self._context.now)
 
     def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:
         self.upstreams.lose_peer(peer, left=left)

@@ -69,3 +69,24 @@ def test_deletes_pass_a_broken_link_through_a_third_host(world):
     mesh.simulator.heal()
     mesh.simulator.advance(5.0)
     assert 0 == stats(mesh, 0)["hosts_unreachable"]
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_the_others_find_a_host_that_restarts_while_its_name_server_is_down(
+    world, seed
+):
+    mesh = world(seed)
+    simulator = mesh.simulator
+    mesh.start(3, hosts=3)
+    simulator.advance(35.0)
+    call(mesh, 0, "aset", "login", seed)
+    mesh.drain_host("host-2")
+    simulator.advance(3.0)
+    mesh.stop_host("host-2")
+
+    seat = simulator.restart(2, seeds=())
+    mesh._apply(seat, seat.machine.update_seeds([], mesh._now(seat), resolved=False))
+    began = simulator.now
+
+    assert seed == call(mesh, 2, "aget", "login")
+    assert simulator.now < began + 3
