@@ -86,7 +86,7 @@ class Driver:
         loops: the event loops to monitor for stalls.
 
     Attributes:
-        on_turn: called after each turn, with whether a link was lost; must not block.
+        on_turn: called after each turn, with the links that it lost; must not block.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class Driver:
         self._warned: set[str] = set()
         self._departed: deque[tuple[float, str]] = deque()
         self._is_behind = False
-        self.on_turn: Callable[[bool], None] = lambda _has_lost: None
+        self.on_turn: Callable[[Iterable[str]], None] = lambda _lost: None
         self.closed = False
         self.garbage = InvalidFrames()
         self.errors = 0
@@ -246,7 +246,7 @@ class Driver:
         self._close_links(now)
         transport.close_idle_links(now)
         self._loops.check_stalls()
-        self.on_turn(bool(lost))
+        self.on_turn(lost)
 
     def _start_operation(self, ticket: Ticket | None, operation: Operation) -> None:
         if ticket is not None:

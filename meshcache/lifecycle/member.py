@@ -24,7 +24,7 @@ from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.effects import Effect, Outbid
+from meshcache.engine.effects import Changed, Effect, Outbid
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.engine.replication.progress import count_owned_entries
@@ -235,9 +235,9 @@ class ClusterRunner(Runner):
         self._driver.on_turn = self._stir_if_needed
         return self._driver
 
-    def _stir_if_needed(self, has_lost_link: bool) -> None:  # noqa: FBT001
+    def _stir_if_needed(self, lost: Iterable[str]) -> None:
         """Keep the discovery thread awake for what cannot wait while it dozes."""
-        if has_lost_link:
+        if not (self._discovery.siblings or frozenset()).isdisjoint(lost):
             self._discovery.stir()
         elif (now := monotonic()) >= self._urgency_check_at:
             self._urgency_check_at = now + URGENCY_CHECK_INTERVAL
@@ -391,7 +391,8 @@ class ClusterRunner(Runner):
 
     def _handle_event(self, event: EventCallback) -> None:
         self.runtime.record_event(event)
-        self._discovery.stir()
+        if isinstance(event, Changed) and not self._is_routine(event.member):
+            self._discovery.stir()
         self._has_met_member = self._has_met_member or len(self.runtime.members()) > 1
         if not self._discovery.has_met_host and not self.runtime.alone:
             self._discovery.has_met_host = True
@@ -402,6 +403,20 @@ class ClusterRunner(Runner):
             )
         else:
             self._on_event(event)
+
+    def _is_routine(self, changed: Member) -> bool:
+        """Return whether a worker has come or gone on another machine that stays."""
+        me = self.runtime.me
+        return (
+            changed.state in {State.ALIVE, State.LEFT}
+            and changed.host != me.host
+            and changed.host_id != me.host_id
+            and any(
+                m.host_id == changed.host_id and m.node_id != changed.node_id
+                for m in self.runtime.members()
+                if m.state is State.ALIVE
+            )
+        )
 
     @property
     def may_be_apart(self) -> bool:

@@ -7,8 +7,10 @@ import threading
 
 import pytest
 
+from meshcache.engine.effects import Changed
 from meshcache.lifecycle import discovery, lifecycle, member
 from meshcache.lifecycle.wallclock import WallClock
+from meshcache.model import State
 from tests.conftest import PATIENCE
 
 pytestmark = pytest.mark.slow
@@ -51,3 +53,25 @@ def test_a_fault_of_the_store_ends_the_doze(make_node, monkeypatch, until, fault
         monkeypatch.setattr(member, "has_cap", lambda _header: True)
 
     assert tried.wait(PATIENCE)
+
+
+def test_only_a_worker_of_this_machine_or_a_new_host_ends_the_doze(
+    make_node, monkeypatch
+):
+    runner, stirs = make_node()._runner, []
+    me = runner.runtime.me
+    there = me._replace(node_id=b"a" * 16, host="elsewhere", store=me.store + 1)
+    worker = there._replace(node_id=b"b" * 16)
+    sibling = me._replace(node_id=b"c" * 16)
+    runner._driver.on_turn = lambda _lost: None
+    monkeypatch.setattr(runner._discovery, "stir", lambda: stirs.append(changed))
+    monkeypatch.setattr(runner, "_on_event", lambda _event: None)
+    members = [me]
+    monkeypatch.setattr(type(runner.runtime), "members", lambda _self: (*members,))
+
+    dead = worker._replace(state=State.DEAD)
+    for changed in (there, worker, sibling, worker._replace(state=State.LEFT), dead):
+        members.append(changed)
+        runner._handle_event(Changed(changed, None))
+
+    assert [there, sibling, dead] == stirs
