@@ -311,11 +311,14 @@ def _load_or_serve_stale(
 # --- the load itself -------------------------------------------------------------
 
 
-def _acquire(
-    region: Region, runtime: Runtime, request: LoadRequest, claims: LeaseClaims
+def _review_outcome(
+    region: Region,
+    runtime: Runtime,
+    request: LoadRequest,
+    claims: LeaseClaims,
+    outcome: Outcome,
 ) -> Steps[Outcome]:
-    """Do `acquire`. If a batch has omitted the key, a single load tries once more."""
-    outcome = yield from acquire(region, runtime, request.op, claims)
+    """Show *outcome* to a batch. A single load tries once more for an omitted key."""
     if outcome == _OMITTED and request.on_acquired is None:
         outcome = yield from acquire(region, runtime, request.op, claims)
     if outcome == _OMITTED:
@@ -331,7 +334,9 @@ def _fetch_or_load(
     """Return the stored entry, another caller's outcome, or this caller's own."""
     op, claims = request.op, request.claims or LeaseClaims()
     try:
-        found = yield from _acquire(region, runtime, request, claims)
+        found = yield from acquire(region, runtime, op, claims)
+        if type(found) is LoadFailed or request.on_acquired is not None:
+            found = yield from _review_outcome(region, runtime, request, claims, found)
         if isinstance(found, Granted):
             return (yield from load_with_lease(region, runtime, request, found, claims))
     except Deferred:
@@ -390,7 +395,8 @@ def load_with_lease(
     pending.replaces = op.newer_than if request.in_background else 0
     scope, started = _create_scope(region, op), monotonic()
     try:
-        _check_arguments(request, scope)  # They may have changed during the wait.
+        if request.matches_key is not None:
+            _check_arguments(request, scope)  # They may have changed during the wait.
         try:
             step = CallLoader(request.loader, scope, op.timeout)
             value = yield from run_loader(region, step, [pending])
