@@ -34,7 +34,6 @@ from meshcache.config import units
 from meshcache.config.gateways import is_for_clients
 from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
-from meshcache.hashing import key_hash
 from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.memoized.batches import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.memoized.function import memoized
@@ -86,8 +85,8 @@ from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
 from meshcache.operations.writes import (
     delete_many,
     drop_own_copies,
+    run_write,
     write_many,
-    write_now,
     write_one,
 )
 from meshcache.redaction import redact_key
@@ -449,11 +448,11 @@ class Cache:
                     return True
                 return drop_own_copies(region, runtime, hashed, done, True)
         item = Change(full, join_parts(parts), ttl_ms, 0, when)
-        region.checked_key(runtime, full)
-        if may_block and runtime is not None:
-            result = write_now(region, runtime, Verb.SET, item, hashed)
-            if result is not None:
-                return result.status is Status.HIT
+        if runtime is None or len(full) > runtime.max_key_bytes:
+            region.checked_key(runtime, full)
+        if may_block:
+            result = run_write(region, runtime, Verb.SET, item, hashed)
+            return result.status is Status.HIT
         return self._write(runtime, Verb.SET, item)
 
     def _write(self, runtime: Runtime | None, verb: Verb, item: Change) -> Steps[bool]:
@@ -469,18 +468,16 @@ class Cache:
             if_value: update only if the entry has this value, as in `delete`.
         """
         runtime = self.region.attached()
-        return run(
-            runtime, self._write_without_value(runtime, Verb.TOUCH, key, ttl, if_value)
-        )
+        item = self._make_bare_item(runtime, key, ttl, if_value)
+        return run_write(self.region, runtime, Verb.TOUCH, item).status is Status.HIT
 
     async def atouch(
         self, key: object, ttl: Ttl = UNSET, *, if_value: Any = UNSET
     ) -> bool:
         """Set a new TTL for *key*; see `touch`."""
         runtime = self.region.attached()
-        return await arun(
-            runtime, self._write_without_value(runtime, Verb.TOUCH, key, ttl, if_value)
-        )
+        item = self._make_bare_item(runtime, key, ttl, if_value)
+        return await arun(runtime, self._write(runtime, Verb.TOUCH, item))
 
     def delete(self, key: object, *, if_value: Any = UNSET) -> bool:
         """Delete *key*; return whether an entry was deleted.
@@ -495,25 +492,23 @@ class Cache:
                 matters.
         """
         runtime = self.region.attached()
-        return run(
-            runtime, self._write_without_value(runtime, Verb.DELETE, key, 0, if_value)
-        )
+        item = self._make_bare_item(runtime, key, 0, if_value)
+        return run_write(self.region, runtime, Verb.DELETE, item).status is Status.HIT
 
     async def adelete(self, key: object, *, if_value: Any = UNSET) -> bool:
         """Delete *key*; see `delete`."""
         runtime = self.region.attached()
-        return await arun(
-            runtime, self._write_without_value(runtime, Verb.DELETE, key, 0, if_value)
-        )
+        item = self._make_bare_item(runtime, key, 0, if_value)
+        return await arun(runtime, self._write(runtime, Verb.DELETE, item))
 
-    def _write_without_value(
-        self, runtime: Runtime | None, verb: Verb, key: object, ttl: Ttl, same: Any
-    ) -> Steps[bool]:
+    def _make_bare_item(
+        self, runtime: Runtime | None, key: object, ttl: Ttl, same: Any
+    ) -> Change:
         region = self.region
         item = region.make_item(runtime, key, b"", region.ttl_ms(ttl))
         if same is not UNSET:
             item = item._replace(value=region.codec.encode(same), when=When.SAME)
-        return self._write(runtime, verb, item)
+        return item
 
     def incr(
         self,
@@ -541,15 +536,9 @@ class Cache:
                 nothing was added.
             PeerTimeout: the owner timed out, and *delta* may have been added.
         """
-        region = self.region
-        runtime = region.attached()
+        runtime = self.region.attached()
         item = self._make_increment(runtime, key, delta, initial, ttl)
-        result = runtime and write_now(
-            region, runtime, Verb.INCR, item, key_hash(item.key)
-        )
-        if result is None:
-            result = run(runtime, write_one(region, runtime, Verb.INCR, item))
-        return self._read_count(item, result)
+        return self._read_count(item, run_write(self.region, runtime, Verb.INCR, item))
 
     async def aincr(
         self,

@@ -272,7 +272,7 @@ def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name, unrai
     [(0, False), (0, True), (1, False)],
     ids=["here", "copied", "there"],
 )
-@pytest.mark.parametrize("kind", ["set", "incr"])
+@pytest.mark.parametrize("kind", ["set", "incr", "delete"])
 def test_an_interrupted_write_reaches_its_backup_if_its_owner_has_it(  # noqa: PLR0917
     hosts, kind, owner, has_copy, name, unraisable, monkeypatch
 ):
@@ -303,7 +303,8 @@ def test_an_interrupted_write_reaches_its_backup_if_its_owner_has_it(  # noqa: P
             assert time.monotonic() < end, f"the backup differs after {point}"
             time.sleep(0.001)
         # A set that cannot be finished is delivered as a delete.
-        allowed = {2} if kept is None else {1, 2, None} if kind == "set" else {1, 2}
+        new = None if kind == "delete" else 2
+        allowed = {new} if kept is None else {1, 2, None} if kind == "set" else {1, new}
         assert scene.caches[owner].get(scene.key) in allowed, point
         scene.check(point)
         keys.append(scene.key)

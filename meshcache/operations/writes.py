@@ -49,7 +49,11 @@ from meshcache.operations.remote.backups import (
     update_backup_now,
     update_backups,
 )
-from meshcache.operations.remote.copies import drop_copies, list_outdated
+from meshcache.operations.remote.copies import (
+    drop_copies,
+    drop_copies_now,
+    list_outdated,
+)
 from meshcache.operations.remote.retry import (
     SLICE_KEYS,
     Made,
@@ -67,7 +71,7 @@ from meshcache.operations.remote.writes import (
 )
 from meshcache.operations.shielding import await_detached, detach, resume, shield
 from meshcache.operations.steps import SendRequests, Steps, run, run_together, try_now
-from meshcache.operations.timing import CallTimer, Subject
+from meshcache.operations.timing import SLOW_SECONDS, CallTimer, Subject
 from meshcache.redaction import redact_key
 from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
@@ -163,33 +167,50 @@ class Write:
         yield Subject("write", self._region.name, call.list_hashes(), self._verb)
         return (yield from self.send(call))
 
-    def run_now(self, hashed: int) -> WriteResult | Unreached | None:
+    def run_now(self, hashed: int) -> WriteResult | Unreached | None:  # noqa: PLR0911
         """Do `run` for one item on this thread, without a runner while all goes well.
 
         Anything unusual goes on with the stage that it has reached. The result is None,
         and nothing is done, unless the first attempt can be made at once.
         """
         region, runtime, verb, log = self._region, self._runtime, self._verb, self.log
-        timer = CallTimer(runtime)
-        timer.subject = Subject("write", region.name, (hashed,), verb)
         if runtime.store.holds(hashed):
             started = monotonic()
             if (result := self._try_here(hashed, started)) is None:
                 return None
             _count(region, verb, self._items[0])
+            if not (log.outdated or log.executed):
+                return result
             results: Results = [result]
+            timer = self._start_timer(hashed)
         elif (call := start_write(region, runtime, verb, self._items)) is not None:
             _count(region, verb, self._items[0])
-            if made := self._send_now(call, timer):
+            made, seconds = self._send_now(call, hashed)
+            if not (made or call.outdated or call.executed or seconds >= SLOW_SECONDS):
+                runtime.calls.count("write", seconds)
+                return call.results[0]
+            timer = self._start_timer(hashed, call, seconds)
+            if made:
                 return self._go_on(self.finish(call, made), timer)
             started, results = call.started, call.results
             log.outdated, log.executed = [*call.outdated], [*call.executed]
         else:
             return None
-        if log.outdated or (log.executed and not self._back_up_now(results, timer)):
+        has_readers = log.outdated and not drop_copies_now(runtime, *log.outdated)
+        if has_readers or (log.executed and not self._back_up_now(results, timer)):
             return self._go_on(self.confirm(results, started), timer)
         timer.finish()
         return results[0]
+
+    def _start_timer(
+        self, hashed: int, call: Call | None = None, seconds: float = 0.0
+    ) -> CallTimer:
+        """Return a timer that knows for how long a first *call* has waited."""
+        timer = CallTimer(self._runtime)
+        timer.subject = Subject("write", self._region.name, (hashed,), self._verb)
+        if call is not None:
+            timer.add(call, None, seconds)
+        return timer
 
     def _try_here(self, hashed: int, now: float) -> WriteResult | None:
         runtime, (item,) = self._runtime, self._items
@@ -215,23 +236,22 @@ class Write:
             result if type(result) is WriteResult and result is not NOT_OURS else None
         )
 
-    def _send_now(self, call: Call, timer: CallTimer) -> Made:
-        """Do the request of `send`, and return the attempts that have failed."""
+    def _send_now(self, call: Call, hashed: int) -> tuple[Made, float]:
+        """Do the request of `send`; return its failed attempts, and its seconds."""
         runtime, began = self._runtime, perf_counter()
         deadline = call.started + runtime.config.request_timeout
         call.parts[0].is_resumable, replies = True, None
         try:
             replies = runtime.connections.exchange(call.parts, deadline)
-            timer.add(call, None, perf_counter() - began)
-            return () if call.take(replies) else list_attempts(call, replies, deadline)
+            made = () if call.take(replies) else list_attempts(call, replies, deadline)
+            return made, perf_counter() - began
         except BaseException:
             if replies is None:
                 steps = self.send(call)
                 self._detach(resume(runtime, steps, next(steps)))
-                timer.add(call, None, perf_counter() - began)
             else:
                 self._abandon(self._items, call.parts)
-            timer.finish()
+            self._start_timer(hashed, call, perf_counter() - began).finish()
             raise
 
     def _back_up_now(self, results: Results, timer: CallTimer) -> bool:
@@ -454,22 +474,26 @@ def drop_own_copies(
     return result
 
 
-def write_now(
-    region: Region, runtime: Runtime, verb: Verb, item: Change, hashed: int
-) -> WriteResult | None:
-    """Do `write_one` on this thread, by `Write.run_now`; None if that does nothing."""
+def run_write(
+    region: Region, runtime: Runtime | None, verb: Verb, item: Change, hashed: int = 0
+) -> WriteResult:
+    """Do `write_one` on this thread, by `Write.run_now` if that is possible."""
+    result, hashed = None, hashed or key_hash(item.key)
     try:
-        result = Write(region, runtime, verb, (item,)).run_now(hashed)
+        if runtime is not None:
+            result = Write(region, runtime, verb, (item,)).run_now(hashed)
     except BaseException:
         # After an interrupt between two stages, nobody else would tell the backup.
-        if runtime.has_backups and not runtime.closed:
+        if runtime is not None and runtime.has_backups and not runtime.closed:
             route = runtime.routes[partition_of(hashed)]
             owner = runtime.me.store if runtime.store.holds(hashed) else store_of(route)
             leave_to_stream(runtime, [ExecutedWrite(item.key, hashed, owner, None)])
         raise
     if type(result) is WriteResult and result.status <= Status.HIT:
         return result
-    return None if result is None else resolve_result(region, verb, item, result)
+    if result is None:
+        return run(runtime, write_one(region, runtime, verb, item))
+    return resolve_result(region, verb, item, result)
 
 
 # --- The callers of `write` -----------------------------------------------------------
