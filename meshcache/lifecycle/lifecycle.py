@@ -270,6 +270,8 @@ class Lifecycle:
         is_unknown = self._kind is not ProcessKind.SERVING and bool(self.config.seeds)
         is_due = is_unknown and monotonic() >= self._worker_check_at
         is_due |= self._monitor is not None and self._monitor.has_retries()
+        if (runtime := self._runtime) is not None:
+            is_due |= bool(runtime.upstreams.reachability.broken)
         return is_due or find_time_to_stop() is not None
 
     def _do_housekeeping(self) -> None:

@@ -101,6 +101,7 @@ class ClusterRunner(Runner):
         self._silent_since: dict[str, float] = {}
         self._silent: frozenset[str] = frozenset()
         self._has_met_member = False
+        self._hosts: set[bytes] = set()
 
     # --- starting ----------------------------------------------------------------
 
@@ -391,8 +392,8 @@ class ClusterRunner(Runner):
 
     def _handle_event(self, event: EventCallback) -> None:
         self.runtime.record_event(event)
-        if isinstance(event, Changed) and not self._is_routine(event.member):
-            self._discovery.stir()
+        if isinstance(event, Changed):
+            self._stir_unless_routine(event.member)
         self._has_met_member = self._has_met_member or len(self.runtime.members()) > 1
         if not self._discovery.has_met_host and not self.runtime.alone:
             self._discovery.has_met_host = True
@@ -404,19 +405,14 @@ class ClusterRunner(Runner):
         else:
             self._on_event(event)
 
-    def _is_routine(self, changed: Member) -> bool:
-        """Return whether a worker has come or gone on another machine that stays."""
-        me = self.runtime.me
-        return (
-            changed.state in {State.ALIVE, State.LEFT}
-            and changed.host != me.host
-            and changed.host_id != me.host_id
-            and any(
-                m.host_id == changed.host_id and m.node_id != changed.node_id
-                for m in self.runtime.members()
-                if m.state is State.ALIVE
-            )
-        )
+    def _stir_unless_routine(self, changed: Member) -> None:
+        """Let discovery doze on if a worker has come or gone on a host that stays."""
+        me, before = self.runtime.me, self._hosts
+        self._hosts = {m.host_id for m in self.runtime.members() if m.routable}
+        is_near = changed.host == me.host or changed.host_id == me.host_id
+        has_failed = changed.state in {State.SUSPECT, State.DEAD}
+        if is_near or has_failed or self._hosts != before:
+            self._discovery.stir()
 
     @property
     def may_be_apart(self) -> bool:

@@ -66,12 +66,11 @@ def test_only_a_worker_of_this_machine_or_a_new_host_ends_the_doze(
     runner._driver.on_turn = lambda _lost: None
     monkeypatch.setattr(runner._discovery, "stir", lambda: stirs.append(changed))
     monkeypatch.setattr(runner, "_on_event", lambda _event: None)
-    members = [me]
-    monkeypatch.setattr(type(runner.runtime), "members", lambda _self: (*members,))
+    members = me, there, worker, sibling  # One message can bring several.
+    monkeypatch.setattr(type(runner.runtime), "members", lambda _self: members)
 
     dead = worker._replace(state=State.DEAD)
     for changed in (there, worker, sibling, worker._replace(state=State.LEFT), dead):
-        members.append(changed)
         runner._handle_event(Changed(changed, None))
 
     assert [there, sibling, dead] == stirs
