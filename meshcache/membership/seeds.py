@@ -79,7 +79,8 @@ class Seeds:
             has_answered = self.responders.get(address) == member.node_id
             if has_answered or address.rpartition(":")[0] == machine:
                 self._retry[address] = _FIRST_RETRY
-                self._plan(address, now, _FIRST_RETRY)
+                if self._next[address] > now + _FIRST_RETRY:
+                    self._plan(address, now, _FIRST_RETRY)
 
     def deadline(self) -> float | None:
         """Return when the next address is due."""
