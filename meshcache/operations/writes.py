@@ -178,13 +178,11 @@ class Write:
             started = monotonic()
             if (result := self._try_here(hashed, started)) is None:
                 return None
-            _count(region, verb, self._items[0])
             if not (log.outdated or log.executed):
                 return result
             results: Results = [result]
             timer = self._start_timer(hashed)
         elif (call := start_write(region, runtime, verb, self._items)) is not None:
-            _count(region, verb, self._items[0])
             made, seconds = self._send_now(call, hashed)
             if not (made or call.outdated or call.executed or seconds >= SLOW_SECONDS):
                 runtime.calls.count("write", seconds)
@@ -217,24 +215,13 @@ class Write:
         is_behind = runtime.detached.by_key or runtime.recovery.pending
         if is_behind or now >= runtime.store.shared.trusted_until:
             return None
+        write = self._region, runtime, self._verb, item, hashed
         try:
-            result = try_now(
-                write_locally(
-                    self._region,
-                    runtime,
-                    self._verb,
-                    item,
-                    hashed,
-                    log=self.log,
-                    began=now,
-                )
-            )
+            done = try_now(write_locally(*write, log=self.log, began=now))
         except BaseException:
             self._abandon(self._items)
             raise
-        return (
-            result if type(result) is WriteResult and result is not NOT_OURS else None
-        )
+        return done if type(done) is WriteResult and done is not NOT_OURS else None
 
     def _send_now(self, call: Call, hashed: int) -> tuple[Made, float]:
         """Do the request of `send`; return its failed attempts, and its seconds."""
@@ -478,6 +465,7 @@ def run_write(
     region: Region, runtime: Runtime | None, verb: Verb, item: Change, hashed: int = 0
 ) -> WriteResult:
     """Do `write_one` on this thread, by `Write.run_now` if that is possible."""
+    _count(region, verb, item)
     result, hashed = None, hashed or key_hash(item.key)
     try:
         if runtime is not None:
@@ -489,10 +477,10 @@ def run_write(
             owner = runtime.me.store if runtime.store.holds(hashed) else store_of(route)
             leave_to_stream(runtime, [ExecutedWrite(item.key, hashed, owner, None)])
         raise
+    if result is None:
+        (result,) = run(runtime, write(region, runtime, verb, [item]))
     if type(result) is WriteResult and result.status <= Status.HIT:
         return result
-    if result is None:
-        return run(runtime, write_one(region, runtime, verb, item))
     return resolve_result(region, verb, item, result)
 
 

@@ -311,32 +311,19 @@ def _load_or_serve_stale(
 # --- the load itself -------------------------------------------------------------
 
 
-def _review_outcome(
-    region: Region,
-    runtime: Runtime,
-    request: LoadRequest,
-    claims: LeaseClaims,
-    outcome: Outcome,
-) -> Steps[Outcome]:
-    """Show *outcome* to a batch. A single load tries once more for an omitted key."""
-    if outcome == _OMITTED and request.on_acquired is None:
-        outcome = yield from acquire(region, runtime, request.op, claims)
-    if outcome == _OMITTED:
-        outcome = UNSHARED_LOAD
-    if request.on_acquired is not None:
-        request.on_acquired(outcome)
-    return outcome
-
-
-def _fetch_or_load(
+def _fetch_or_load(  # noqa: C901
     region: Region, runtime: Runtime, request: LoadRequest
 ) -> Steps[CachedValue]:
     """Return the stored entry, another caller's outcome, or this caller's own."""
     op, claims = request.op, request.claims or LeaseClaims()
     try:
         found = yield from acquire(region, runtime, op, claims)
-        if type(found) is LoadFailed or request.on_acquired is not None:
-            found = yield from _review_outcome(region, runtime, request, claims, found)
+        if type(found) is LoadFailed and found == _OMITTED:
+            if request.on_acquired is None:  # A batch omitted the key; try once more.
+                found = yield from acquire(region, runtime, op, claims)
+            found = UNSHARED_LOAD if found == _OMITTED else found
+        if request.on_acquired is not None:
+            request.on_acquired(found)
         if isinstance(found, Granted):
             return (yield from load_with_lease(region, runtime, request, found, claims))
     except Deferred:
