@@ -71,11 +71,12 @@ from meshcache.operations.remote.writes import (
 )
 from meshcache.operations.shielding import await_detached, detach, resume, shield
 from meshcache.operations.steps import SendRequests, Steps, run, run_together, try_now
-from meshcache.operations.timing import SLOW_SECONDS, CallTimer, Subject
+from meshcache.operations.timing import CallTimer, Subject
 from meshcache.redaction import redact_key
 from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
 from meshcache.runtime.detached import is_dropping, record_silence
+from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import (
     DONE,
@@ -184,13 +185,13 @@ class Write:
             timer = self._start_timer(hashed)
         elif (call := start_write(region, runtime, verb, self._items)) is not None:
             made, seconds = self._send_now(call, hashed)
+            started, results = call.started, call.results
             if not (made or call.outdated or call.executed or seconds >= SLOW_SECONDS):
                 runtime.calls.count("write", seconds)
-                return call.results[0]
+                return results[0]
             timer = self._start_timer(hashed, call, seconds)
             if made:
                 return self._go_on(self.finish(call, made), timer)
-            started, results = call.started, call.results
             log.outdated, log.executed = [*call.outdated], [*call.executed]
         else:
             return None
