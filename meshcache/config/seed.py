@@ -73,3 +73,8 @@ def _items(value: object) -> Iterable[object]:
     raise ValueError(
         "not valid seeds; write a list of host:port, dns://name:port, callables"
     )
+
+
+def is_numeric(seed: Seed) -> bool:
+    """Return whether a canonical seed needs no lookup."""
+    return isinstance(seed, str) and address.parse(seed.removeprefix(DNS)).numeric

@@ -27,8 +27,7 @@ from typing import Final, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Seed
-from meshcache.config.address import parse
-from meshcache.config.seed import DNS
+from meshcache.config.seed import is_numeric
 from meshcache.config.timers import STALE_ANSWER_TIMEOUT
 from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.discovery.seeds import addresses_of
@@ -49,10 +48,6 @@ QUIET_SHARE: Final = 0.5
 _NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
 
 _log = Logger("meshcache.discovery", defer=True)
-
-
-def _is_numeric(seed: Seed) -> bool:
-    return isinstance(seed, str) and parse(seed.removeprefix(DNS)).numeric
 
 
 @final
@@ -93,7 +88,7 @@ class DiscoveryThread:
         self._seed_interval = config.seed_interval
         self._seeds = config.seeds
         self._port = config.bind_address.port
-        self._has_names = not all(map(_is_numeric, config.seeds))
+        self._has_names = not all(map(is_numeric, config.seeds))
         self._has_function = any(map(callable, config.seeds))
         self.lists_only_me = False
         self.has_met_host = False

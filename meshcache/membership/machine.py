@@ -370,9 +370,9 @@ class Swim:
             self._view.prove_dead(node_id, epoch)
         return self._effects()
 
-    def retry_seeds(self, member: Member, now: float) -> None:
-        """Contact the seeds again that belong to a member that has gone."""
-        self._seeds.retry(member, now)
+    def retry_seeds(self, member: Member, now: float, port: int = 0) -> None:
+        """Contact the seeds of a member that has gone; see `Seeds.retry`."""
+        self._seeds.retry(member, now, port)
 
     def expire_unlinked(self, node_id: NodeId, now: float) -> None:
         """Let the next tick declare a suspect dead, if its connection is lost."""

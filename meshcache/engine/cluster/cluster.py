@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, final, get_args
 
+from meshcache.config.seed import is_numeric
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
 from meshcache.engine.cluster.calm import Calm
@@ -286,12 +287,16 @@ class Cluster:
         """Contact the seeds of a host whose last known node has gone.
 
         That node may not have named its siblings yet. Or the host restarts while its
-        name server is down, and cannot find the others by itself.
+        name server is down, and cannot find the others by itself. The last answer that
+        this node has had may not list it yet, so its port is taken to be this host's.
         """
-        others = self.peers.host_ids.keys() - {self._context.me.host_id}
-        is_last = gone.host_id not in {self._context.me.host_id, *others}
+        config, me = self._context.config, self._context.me
+        others = self.peers.host_ids.keys() - {me.host_id}
+        is_last = gone.host_id not in {me.host_id, *others}
         if not others or (is_last and len(others) <= FEW_HOSTS):
-            self.swim.retry_seeds(gone, self._context.now)
+            may_be_unlisted = is_last and not all(map(is_numeric, config.seeds))
+            port = config.bind_address.port if may_be_unlisted else 0
+            self.swim.retry_seeds(gone, self._context.now, port)
 
     def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:
         self.upstreams.lose_peer(peer, left=left)
