@@ -50,6 +50,10 @@ def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step)
     perform(world, Run("return", step, "host-2", "restart_empty"))
 
 
+def test_a_returning_host_takes_the_backup_of_a_source_that_it_still_waits_for(world):
+    perform(world, Run("return", 11, "host-0", "cut_off"))
+
+
 def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(world):
     perform(world, Run("shutdown", 5, "host-3", "restart_empty"))
 
