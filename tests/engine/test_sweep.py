@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.operations import writes
+from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from tests.engine.sweep import CHANGES, Run, Scene, flap, perform
 
@@ -50,8 +52,25 @@ def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step)
     perform(world, Run("return", step, "host-2", "restart_empty"))
 
 
-def test_a_returning_host_takes_the_backup_of_a_source_that_it_still_waits_for(world):
-    perform(world, Run("return", 11, "host-0", "cut_off"))
+def test_a_returning_host_takes_the_backup_of_a_source_that_it_still_waits_for(
+    world, monkeypatch
+):
+    finish = Arrivals._finish_backfill
+
+    def give_up_late(arrivals, host_id):
+        context = arrivals._context
+        if arrivals._backfills[host_id].failed:
+            context.timers.at(context.now + 2, lambda _now: finish(arrivals, host_id))
+        else:
+            finish(arrivals, host_id)
+
+    monkeypatch.setattr(Arrivals, "_finish_backfill", give_up_late)
+    scene = Scene(world, "return", 1)
+    steps, states = scene.play(), scene.mesh.states
+    while not (states("host-0")[State.LEAVING] and states("host-1")[State.ARRIVING]):
+        next(steps)
+
+    scene.suffer("host-0", "cut_off")
 
 
 def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(world):
