@@ -52,6 +52,10 @@ def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step)
     perform(world, Run("return", step, "host-2", "restart_empty"))
 
 
+def test_a_returning_host_passes_on_nothing_that_its_dead_successor_deleted(world):
+    perform(world, Run("return", 0, "host-2", "restart_empty"))
+
+
 def test_a_returning_host_takes_the_backup_of_a_source_that_it_still_waits_for(
     world, monkeypatch
 ):

@@ -126,6 +126,10 @@ class Returns:
             # partitions from nobody, and serve them again.
             context.reply(route, refusal)
         elif was_paused or len(message.side) > own_side:
+            # A backup host that is still away may have taken over too, and then died.
+            listed = manager.ownership.hosts().keys()
+            for store in {*manager.store.backups.list_stores()} - listed:
+                manager.forget_backups_on(store, message.version)
             alone_since = self._find_separation(message)
             context.run(manager.make_dormant(message.version, alone_since), done)
         else:
