@@ -144,6 +144,7 @@ class Lifecycle:
         self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
+        self._has_new_check = False
         self._totals = CacheTotals()
         self._publisher: TotalsPublisher | None = None
         self._monitor: Monitor | None = None
@@ -272,9 +273,10 @@ class Lifecycle:
         is_due |= self._monitor is not None and self._monitor.has_retries()
         if (runtime := self._runtime) is not None:
             is_due |= bool(runtime.upstreams.reachability.broken)
-        return is_due or find_time_to_stop() is not None
+        return is_due or self._has_new_check or find_time_to_stop() is not None
 
     def _do_housekeeping(self) -> None:
+        self._has_new_check = False
         if (runtime := self._runtime) is not None:
             self._notice_serving()
             upstreams = runtime.upstreams
@@ -557,6 +559,7 @@ class Lifecycle:
             runtime = self._running(ProcessKind.SCRIPT)
             # Under the lock, or a stop at this moment would be overwritten.
             region.rebind(runtime)
+            self._has_new_check |= getattr(region, "check", None) is not None
             return runtime
 
     def release(self) -> list[Attached]:

@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+import meshcache
 from meshcache.engine.effects import Changed
 from meshcache.lifecycle import discovery, lifecycle, member
 from meshcache.lifecycle.wallclock import WallClock
@@ -53,6 +54,20 @@ def test_a_fault_of_the_store_ends_the_doze(make_node, monkeypatch, until, fault
         monkeypatch.setattr(member, "has_cap", lambda _header: True)
 
     assert tried.wait(PATIENCE)
+
+
+def test_the_first_use_of_a_backend_ends_the_doze(make_node, monkeypatch, until):
+    monkeypatch.setattr(discovery, "DOZE_SECONDS", 0.0)
+    node = make_node(directory_interval=0.01)
+    thread, checked = node._runner._discovery, threading.Event()
+    thread._max_sleep = 3600.0
+    until(lambda: not checked.wait(0.3) and thread._is_dozing)
+    cache = meshcache.Cache("pages", node=node)
+    cache.region.check = lambda *_: checked.set()
+
+    cache.get("home")
+
+    assert checked.wait(PATIENCE)
 
 
 def test_only_a_worker_of_this_machine_or_a_new_host_ends_the_doze(
