@@ -27,6 +27,8 @@ from tests.hosts.lab import Lab
 from tests.processes.namespaces import why_not
 
 WORKER = Path(__file__).with_name("footprint_worker.py")
+# A node watches the members that have its hostname more closely than the others.
+NAMED = "unshare", "--uts", "sh", "-ec", 'hostname "$0"; exec "$@"'
 Process = subprocess.Popen[str]
 
 
@@ -79,7 +81,7 @@ class Site:
 
     def _start(self, host: int, members: int) -> Process:
         env = os.environ | self._lab.prepare_host(host) | {"REDIS_HOST": self._redis}
-        command = [sys.executable, str(WORKER), str(members)]
+        command = [*NAMED, f"host-{host}", sys.executable, str(WORKER), str(members)]
         return launch(self._stack, [*self._lab.network.prefix(host), *command], env)
 
     def measure_memory(self) -> float:
