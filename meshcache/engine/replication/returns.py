@@ -128,7 +128,7 @@ class Returns:
         elif was_paused or len(message.side) > own_side:
             # A backup host that is still away may have taken over too, and then died.
             listed = manager.ownership.hosts().keys()
-            for store in {*manager.store.backups.list_stores()} - listed:
+            for store in {s for s, _ in manager.store.backups.list_backups()} - listed:
                 manager.forget_backups_on(store, message.version)
             alone_since = self._find_separation(message)
             context.run(manager.make_dormant(message.version, alone_since), done)
