@@ -16,7 +16,10 @@ MAX_SEEDS: Final = 256
 """Discovery may return thousands of addresses, and any few are enough."""
 
 GUESS_SECONDS: Final = 40.0
-"""For a host to restart. After that, its address may belong to another application."""
+"""For a host to restart. After that, its address may belong to another application.
+
+The last attempt stays queued on its link for about `link_idle` more.
+"""
 
 _FIRST_RETRY: Final = 0.25
 _ALONE_RETRY: Final = 1.0

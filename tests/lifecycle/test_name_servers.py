@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
+import time
 
 import pytest
 
@@ -42,3 +43,31 @@ def test_a_host_that_was_never_listed_restarts_while_the_name_server_is_down(
     restarts.stop()
 
     assert sessions == start(3).cache("sessions").get_many(sessions)
+
+
+def test_a_job_that_exits_does_not_lead_to_another_cluster_on_its_machine(
+    make_node, tmp_path_factory, until
+):
+    port = find_free_port()
+
+    def start(bind, seed, **options):
+        return make_node(
+            bind=bind,
+            seeds=lambda: [f"{seed}:{port}"],
+            secret="a secret for two clusters",
+            runtime_dir=tmp_path_factory.mktemp("host"),
+            **options,
+        )
+
+    blue = start(f"127.0.0.2:{port}", "127.0.0.2")
+    green = start(f"127.0.0.3:{port}", "127.0.0.3")
+    blue.cache("pages").set("home", "blue")
+    job = start("127.0.0.3:0", "127.0.0.2", observer=True)
+    job.wait_ready(peers=1)
+    until(lambda: len(blue.members()) == 2)
+
+    job.stop()
+    time.sleep(2)  # A new seed is contacted at once.
+
+    assert 1 == len(green.members())
+    assert None is green.cache("pages").get("home")

@@ -289,12 +289,14 @@ class Cluster:
         That node may not have named its siblings yet. Or the host restarts while its
         name server is down, and cannot find the others by itself. The last answer that
         this node has had may not list it yet, so its port is taken to be this host's.
+        A mere client never had that port, so another cluster may be using it.
         """
         config, me = self._context.config, self._context.me
         others = self.peers.host_ids.keys() - {me.host_id}
         is_last = gone.host_id not in {me.host_id, *others}
         if not others or (is_last and len(others) <= FEW_HOSTS):
-            may_be_unlisted = is_last and not all(map(is_numeric, config.seeds))
+            was_owner = is_last and self._store.backups.find_row(gone.store) is not None
+            may_be_unlisted = was_owner and not all(map(is_numeric, config.seeds))
             port = config.bind_address.port if may_be_unlisted else 0
             self.swim.retry_seeds(gone, self._context.now, port)
 
