@@ -496,8 +496,7 @@ class World:
         self, seat: Seat, operation: Any, done: Callable[[Any], None], context: Context
     ) -> None:
         def resume(answer: Any) -> None:
-            wall = self.simulator.now + self.skew.get(seat.host, 0.0)
-            _clocks.readings = self._now(seat), EPOCH_NS + int(wall * 1e9)
+            _clocks.readings = self._read_clocks(seat)
             try:
                 step = context.run(operation.send, answer)
                 while isinstance(step, Subject):
@@ -688,7 +687,9 @@ class World:
     def _handle_effect(self, seat: Seat, effect: Any, now: float) -> None:
         assert not isinstance(effect, RunLoader)
         if isinstance(effect, Changed | TableChanged) and seat in self._runtimes:
+            before, _clocks.readings = _clocks.readings, self._read_clocks(seat)
             self._runtimes[seat].record_event(effect)
+            _clocks.readings = before
         elif isinstance(effect, Complete) and effect.ticket in self._waiting:
             self._waiting.pop(effect.ticket)(effect.outcome)
         elif isinstance(effect, Incident):
@@ -720,6 +721,10 @@ class World:
             self.simulator.invariants.check_backups(seat.name, backups)
         if seat.running:
             self._wake_watchers(seat.host)
+
+    def _read_clocks(self, seat: Seat) -> tuple[float, int]:
+        wall = self.simulator.now + self.skew.get(seat.host, 0.0)
+        return self._now(seat), EPOCH_NS + int(wall * 1e9)
 
     def _now(self, seat: Seat) -> float:
         return self.simulator.now + seat.clock
