@@ -225,7 +225,12 @@ def test_an_isolated_node_takes_twice_as_long_to_declare_the_rest_dead(nodes):
             lambda s=simulator: given_up(s, many, few), within=10.0
         )
 
-        simulator.advance_until(lambda s=simulator: given_up(s, few, many), within=took)
+        # The two sides may notice the split a round of probes apart.
+        limit = took + Settings().probe_interval
+
+        simulator.advance_until(
+            lambda s=simulator: given_up(s, few, many), within=limit
+        )
 
 
 def given_up(simulator: Simulator, some: range, others: range) -> bool:
