@@ -105,6 +105,11 @@ class Cluster:
             *((each, "perf_counter", clock) for each in (reads, timing, writes)),
         ]:
             self.stack.enter_context(patch.object(owner, name, double))
+        # After a compiled write, a thread makes one brief attempt at the backup before
+        # the usual ones, and asks for a push if it is interrupted. So only without
+        # faults are the requests the same.
+        for name in ("update_backup_now", "leave_to_stream") if fault_share else ():
+            self.stack.enter_context(patch.object(writes, name, return_value=None))
         conditions = Conditions(delay=0.001)
         self.world = worlds.World(seed, conditions, outage_timeout=2, **settings)
         self.world.start(3, 3)
@@ -163,6 +168,8 @@ class Cluster:
     def ask_or_fail(self, seat, part, until, done):
         now = self.world._now(seat)
         times = [round(each and each - now, 6) for each in (until, part.expires)]
+        if part.kind == requests.REPLICATE and not self.fault_share:
+            times[0] = None  # The brief attempt ends sooner.
         waits = round(part.wait_until and part.wait_until - now, 6)
         self.log.append(
             (part.upstream.address, part.kind, [*part.strings], times, waits)
