@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from contextlib import ExitStack
@@ -40,6 +41,7 @@ class Cluster:
 
     Attributes:
         hosts: those that run, by their numbers, the oldest first.
+        cuts: each host that was cut off, and from when until when.
         counts: the increments of the hosts that have ended; see `Traffic`.
         stored: the keys that those have stored, unless they were cut off by then.
     """
@@ -47,7 +49,7 @@ class Cluster:
     def __init__(self, folder, stack, until):
         self._folder, self._stack, self._until = folder, stack, until
         self._network = stack.enter_context(Network(3 * HOSTS))
-        self._cuts = []
+        self.cuts = []
         self.hosts, self.counts, self.stored = {}, [], []
 
     def add_host(self, release):
@@ -72,7 +74,7 @@ class Cluster:
     def end_traffic(self, number):
         counts, stored = self.hosts[number]("traffic.end()")
         self.counts += counts
-        cuts = [(start, end) for host, start, end in self._cuts if host == number]
+        cuts = [(start, end) for host, start, end in self.cuts if host == number]
         self.stored += [
             key for key, at in stored if not any(a <= at <= b for a, b in cuts)
         ]
@@ -104,7 +106,7 @@ class Cluster:
         self._network.plug([number])
         print(f"host {number} was cut off for {time.monotonic() - began:.1f} s")
         settle(*self.hosts.values())
-        self._cuts.append((number, began, time.monotonic()))
+        self.cuts.append((number, began, time.monotonic()))
         self.wait_for_counts(self.hosts.values())
 
 
@@ -158,6 +160,8 @@ def test_counters_stay_exact_while_hosts_of_either_release_are_cut_off(
 
     outcomes = Counter(r if type(r) is str else "confirmed" for *_, r in cluster.counts)
     print(f"{dict(outcomes)}, counted: {sum(totals)}, values: {len(cluster.stored)}")
+    record = {"counts": cluster.counts, "cuts": cluster.cuts, "totals": totals}
+    (tmp_path / "history.json").write_text(json.dumps(record))
     for key, total in enumerate(totals):
         check_counter([each[1:] for each in cluster.counts if each[0] == key], total)
     assert [] == [key for key in cluster.stored if values.get(key) != key]
