@@ -3,7 +3,8 @@
 A miss can end a login, so a read without a loader waits for an answer, as a Redis
 client does. So does a write. A cache can have its own `outage_timeout`. The calls of a
 process that have the same one share it: it counts from the first that got no answer. A
-host that stays away therefore costs that time once, and not for every call.
+host that stays away therefore costs that time once, and not for every call. The time
+begins anew when the table of members and owners changes, also by a suspicion.
 """
 
 from __future__ import annotations

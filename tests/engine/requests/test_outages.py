@@ -138,7 +138,8 @@ def test_a_sibling_drops_the_copies_for_a_silent_worker(world):
 def test_a_host_that_stays_away_costs_the_timeout_once(world, caplog):
     mesh = fill(world(outage_timeout=2.0))
     key = key_on(mesh, "host-1")
-    mesh.simulator.pause(1, 3.4)
+    mesh.simulator.pause(1, 4.5)
+    mesh.simulator.advance(2.0)  # By then it is suspected, which begins the wait anew.
 
     (first, waited), (second, again) = (timed(mesh, 0, "aget", key) for _ in range(2))
 
