@@ -194,9 +194,14 @@ class Worker:
         )
         if result == REFUSED:
             outcome, result = REFUSED, None
-        elif has_failed and (self._node._stopped or self._runtime.closed):
-            outcome, result = "NodeClosed", None  # It is too late for the outbox.
+        elif has_failed and self._is_too_late(outcome):
+            outcome, result = "NodeClosed", None
         self._journal.write("end", name, monotonic(), outcome, result, owners)
+
+    def _is_too_late(self, outcome):
+        """Return whether the node has stopped, or has stopped finishing writes."""
+        is_left = outcome == "cancelled" and self._runtime.detached._is_closed
+        return is_left or self._node._stopped or self._runtime.closed
 
     def _find_owners(self, hashes):
         """Return each key's assigned host, or this one if it still holds the key."""
