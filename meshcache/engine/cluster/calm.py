@@ -17,13 +17,13 @@ from typing import Final, final
 
 from meshcache.engine.cluster.joining import Probation
 from meshcache.engine.cluster.peers import Peers
-from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS
+from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS, Upstreams
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.model import Member, ProcessKind, State
 
 CALM_DELAY: Final = MAX_UNFENCED_SECONDS + HEARTBEAT_INTERVAL
-"""By then, a host that has come is neither new nor unfenced."""
+"""By then, a host that has come is no longer new."""
 CALM_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
 """How long one node's finding holds."""
 
@@ -45,12 +45,14 @@ class Calm:
         manager: PartitionManager,
         peers: Peers,
         probation: Probation,
+        upstreams: Upstreams,
     ) -> None:
         self._context = context
         self._manager = manager
         self._store = manager.store
         self._peers = peers
         self._probation = probation
+        self._upstreams = upstreams
         self._doubted_at = self._news_at = context.now
         self._hosts: Mapping[int, int] = {}
         self._beats = 0
@@ -91,6 +93,7 @@ class Calm:
             before == self._hosts
             and {context.me.store, *(m.store for m in members)} >= before.keys()
             and all(m.state is State.ALIVE and m.backs_up_loads for m in members)
+            and not any(map(self._upstreams.is_unfenced, members))
             and shared.is_opened
             and not (shared.is_handing_over or shared.is_restarting)
             and not any(self._manager.ownership.review())

@@ -120,7 +120,7 @@ class Cluster:
         self.hosts: Final = Hosts(
             *parts, joining=self.joining, probation=self.probation, founder=founder
         )
-        self.calm: Final = Calm(context, manager, peers, self.probation)
+        self.calm: Final = Calm(context, manager, peers, self.probation, self.upstreams)
         self.member_changed.connect(self.calm.record_change)
         self._tables = TableComparison(context, peers, self.router, self.calls)
         if founder or announces_serving(context.me.node_id):  # A job needs few hosts.

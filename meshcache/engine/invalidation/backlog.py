@@ -18,6 +18,7 @@ from typing import Final, final
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
+from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import PARTITIONS
@@ -84,7 +85,10 @@ class Backlogs:
         for cursor in cursors:
             peers = self._peers.list_usable(host_id_of(cursor.store))
             # Once it is told that it was replaced, it serves nothing.
-            is_due = peers and not self._upstreams.is_unfenced(peers[0].member)
+            is_late = self._context.now >= cursor.met_at + MAX_UNFENCED_SECONDS
+            is_due = peers and (
+                is_late or not self._upstreams.is_unfenced(peers[0].member)
+            )
             if is_due and cursor.store not in self._sending:
                 self._sending.add(cursor.store)
                 self._send_next(cursor, peers[0])

@@ -33,6 +33,7 @@ from meshcache.engine.tasks import Gather
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of, store_of
 from meshcache.results import Unreached
+from meshcache.store.backups import Rejoin
 from meshcache.store.changes import DONE
 from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.recovery.invalidator import advance_clock
@@ -346,7 +347,10 @@ def _apply_backlog(
         # Other hosts may have cached the stale values after their own invalidation.
         store.invalidate_near(range(PARTITIONS))
     if message.delivery is Delivery.BACKLOG_END:
-        yield from outbox.mark_synced(message.store)
+        # An unfenced host may have listed this one only now, so their reunion begins.
+        row = store.backups.find_row(message.store)
+        is_unfenced = row is not None and row.rejoin & Rejoin.NOT_FENCED
+        yield from outbox.mark_synced(message.store, context.now if is_unfenced else 0)
 
 
 def _backdate(

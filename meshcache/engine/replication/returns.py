@@ -4,7 +4,10 @@ It may not know that it was replaced, so the other hosts tell it, and name their
 If that is larger than its own, or it was only paused, its partitions become dormant, as
 after a restart, and theirs go on serving. This needs backups, from which a partition
 can be merged if one of those hosts dies meanwhile. Until it has been told, no caller of
-theirs is connected to it (`upstreams`).
+theirs is connected to it (`upstreams`), and none of them is its witness.
+
+It accepts that news only from a host that it has listed again, for which its own
+connections must work. That can be seconds later, so the others keep telling it.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from meshcache.wire.outgoing import Route
 from meshcache.wire.replication import Acknowledged
 
 RETRY_DELAY: Final = 0.02
+LATE_RETRY_DELAY: Final = 0.2
 
 
 @final
@@ -83,11 +87,17 @@ class Returns:
         context, peer = self._context, self._cluster.peers.choose(host_id_of(store))
 
         def on_answer(answer: Answer | Loss) -> None:
-            if not isinstance(answer, Acknowledged) and context.now < until:
-                retry = partial(self._tell, store, request, until)
-                context.timers.at(context.now + RETRY_DELAY, retry)
-            elif row := self._manager.store.backups.find_row(store):
+            if (row := self._manager.store.backups.find_row(store)) is None:
+                return
+            is_late = context.now >= until
+            if isinstance(answer, Acknowledged) or (
+                is_late and not self._cluster.upstreams.awaits_fence(row)
+            ):
                 row.rejoin &= ~Rejoin.NOT_FENCED
+            else:
+                delay = LATE_RETRY_DELAY if is_late else RETRY_DELAY
+                retry = partial(self._tell, store, request, until)
+                context.timers.at(context.now + delay, retry)
 
         if peer is None:
             on_answer(Loss.GONE)

@@ -20,7 +20,7 @@ class Cursor(NamedTuple):
         start, end: the part of the log that it needs, if it is `behind`.
         since: it needs no record older than this.
         lost_at: a time by which its latest absence had begun; 0 if it has had none.
-        met_at: when it first appeared, or last returned.
+        met_at: when it first appeared, or last returned; see also `mark_synced`.
         behind: whether it has a backlog, which may be empty.
         absent: whether it has left or was declared dead.
         synced: whether its own backlog has arrived since it appeared.

@@ -363,11 +363,16 @@ class Outbox:
 
         return self._change(forward)
 
-    def mark_synced(self, store: int) -> StoreSteps[None]:
-        """Record that another host's backlog for this one has been applied."""
+    def mark_synced(self, store: int, met_at: float = 0.0) -> StoreSteps[None]:
+        """Record that another host's backlog for this one has been applied.
+
+        If that is news, and *met_at* is given, the host counts as having returned then.
+        """
 
         def mark() -> None:
             cursor = self.cursors.read().get(store, Cursor(store))
+            if met_at and not (cursor.synced or cursor.absent):
+                cursor = cursor._replace(met_at=met_at)
             self.cursors.write(cursor._replace(synced=True))
 
         return self._change(mark)

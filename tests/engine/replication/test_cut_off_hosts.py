@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -410,3 +410,40 @@ def test_an_owner_that_dies_as_a_split_heals_loses_no_key_and_revives_none(mesh)
 
     found = call(mesh, "host-0", "aget_many", range(60))
     assert dict.fromkeys(range(30), "old") == found
+
+
+@pytest.mark.parametrize("seconds", [6.0, 15.0])
+def test_counts_stay_exact_if_a_returning_host_is_late_to_reach_the_others(
+    world, seconds
+):
+    mesh = start(world, replicas=1, outage_timeout=1.0, witness_timeout=None)
+    keys = [find_keys(mesh, "host-2", backup)[0] for backup in ("host-0", "host-1")]
+    for key in keys:
+        call(mesh, "host-0", "aset", key, 100)
+    cut_off(mesh)
+    await_takeover(mesh, "host-0", "host-1")
+    await_takeover(mesh, "host-2")
+    assert [110, 110] == [call(mesh, "host-0", "aincr", key, 10) for key in keys]
+    mesh.simulator.heal()
+    mesh.simulator.firewall([0, 1], [2])  # Only its own connections still fail.
+    mesh.find_each_other()
+    mesh.simulator.advance(seconds)
+    assert [3, 3, 1] == [mesh.places[h].store.shared.host_count for h in HOSTS]
+    counts = {key: [] for key in keys}
+
+    async def count(seat):
+        for key in keys:
+            with suppress(PeerUnavailable):
+                counts[key].append(await mesh.cache(seat, "c").aincr(key))
+
+    mesh.simulator.heal()
+    mesh.find_each_other()
+    for _ in range(60):
+        mesh.begin(2, count)
+        mesh.simulator.advance(0.05)
+    settle(mesh)
+
+    for key in keys:
+        last = call(mesh, "host-1", "aincr", key)
+        assert counts[key]
+        assert [*range(111, last)] == sorted(counts[key])
