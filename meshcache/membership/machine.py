@@ -536,7 +536,7 @@ class Swim:
                 self._seeds.handle_ack(address, core.now)
                 continue
             core.counters.seed_contacts += 1
-            core.ping_address(address)
+            core.ping_address(address, is_guess=self._seeds.is_guessed(address))
 
     def _is_left_to_siblings(self, seed: str) -> bool:
         """Return whether this node has just heard of other hosts without that seed."""

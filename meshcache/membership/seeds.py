@@ -16,10 +16,7 @@ MAX_SEEDS: Final = 256
 """Discovery may return thousands of addresses, and any few are enough."""
 
 GUESS_SECONDS: Final = 40.0
-"""For a host to restart. After that, its address may belong to another application.
-
-The last attempt stays queued on its link for about `link_idle` more.
-"""
+"""For a host to restart. The last attempt stays queued for about `link_idle` more."""
 
 _FIRST_RETRY: Final = 0.25
 _ALONE_RETRY: Final = 1.0
@@ -108,6 +105,10 @@ class Seeds:
                 self._retry[address] = _FIRST_RETRY
                 if self._next[address] > now + _FIRST_RETRY:
                     self._plan(address, now, _FIRST_RETRY)
+
+    def is_guessed(self, address: str) -> bool:
+        """Return whether only `retry` has made *address* a seed."""
+        return address in self._guessed_until and address not in self._listed
 
     def deadline(self) -> float | None:
         """Return when the next address is due."""

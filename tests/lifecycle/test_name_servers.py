@@ -71,3 +71,31 @@ def test_a_job_that_exits_does_not_lead_to_another_cluster_on_its_machine(
 
     assert 1 == len(green.members())
     assert None is green.cache("pages").get("home")
+
+
+@pytest.mark.parametrize("lookup_seconds", [0.0, 0.2])
+def test_another_deployment_at_the_address_of_a_stopped_host_stays_apart(
+    make_node, tmp_path_factory, until, lookup_seconds
+):
+    port = find_free_port()
+
+    def start(number, seed):
+        return make_node(
+            bind=f"127.0.0.{number}:{port}",
+            seeds=lambda: time.sleep(lookup_seconds) or [f"127.0.0.{seed}:{port}"],
+            secret="a secret for two deployments",
+            runtime_dir=tmp_path_factory.mktemp("host"),
+        )
+
+    blue, stops = start(2, seed=2), start(3, seed=2)
+    until(lambda: all(n.wait_ready(peers=1).settled for n in (blue, stops)))
+    blue.cache("c").set("colour", "blue")
+    stops.stop()
+
+    green = start(3, seed=3)
+    counters = blue._runtime._engine.swim.counters
+    enough = counters.seed_contacts + 2
+    until(lambda: counters.seed_contacts >= enough or len(green.members()) > 1, 30)
+
+    assert green.cache("c").get("colour") is None
+    assert 1 == len(green.members())

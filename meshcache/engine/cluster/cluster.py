@@ -47,6 +47,9 @@ KNOWN_TO_ALL_NS: Final = 5 * 10**9
 FEW_HOSTS: Final = 8
 """Among more hosts, some node is always about to contact each seed."""
 
+LOOKUP_SECONDS: Final = 0.5
+"""The time that a name server which works needs for the first lookup of the seeds."""
+
 
 def is_dispensable(me: Member, staying: list[Member], wall_ns: int) -> bool:
     """Return whether no node would drop a host because *me* leaves it."""
@@ -210,6 +213,13 @@ class Cluster:
 
     def _receive_control(self, route: Route, received: Control) -> None:
         context = self._context
+        if isinstance(received, Ping) and not received.target and received.target_epoch:
+            # Another deployment may have had this address. Its own seeds know better.
+            if self.joining.has_seeds:
+                return
+            if context.now < (due := context.started_at + LOOKUP_SECONDS):
+                context.timers.at(due, lambda _: self._receive_control(route, received))
+                return
         message = self._releases.apply(received, context.out)
         if message is None:
             return
