@@ -447,3 +447,18 @@ def test_counts_stay_exact_if_a_returning_host_is_late_to_reach_the_others(
         last = call(mesh, "host-1", "aincr", key)
         assert counts[key]
         assert [*range(111, last)] == sorted(counts[key])
+
+
+def test_a_job_soon_calls_a_host_that_has_returned_although_nobody_lists_the_job(mesh):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    mesh.lazy_hosts.add("job")
+    mesh.add_worker("job")
+    mesh.simulator.advance(5.0)
+    cut_off(mesh)
+    await_takeover(mesh, "host-0", "host-1")
+    call(mesh, "job", "aset", key, 100)
+
+    heal(mesh)
+    mesh.simulator.advance(4.0)
+
+    assert 101 == call(mesh, "job", "aincr", key)
