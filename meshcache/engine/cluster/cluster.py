@@ -214,7 +214,7 @@ class Cluster:
     def _receive_control(self, route: Route, received: Control) -> None:
         context = self._context
         if isinstance(received, Ping) and not received.target and received.target_epoch:
-            # Another deployment may have had this address. Its own seeds know better.
+            # The sender has guessed this address, and may be of another deployment.
             if self.joining.has_seeds:
                 return
             if context.now < (due := context.started_at + LOOKUP_SECONDS):

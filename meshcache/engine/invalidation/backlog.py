@@ -84,7 +84,8 @@ class Backlogs:
             del self._created_at[store]
         for cursor in cursors:
             peers = self._peers.list_usable(host_id_of(cursor.store))
-            # Once it is told that it was replaced, it serves nothing.
+            # Once it is told that it was replaced, it serves nothing. That wait is
+            # limited, or two unfenced hosts could each wait for the other's backlog.
             is_late = self._context.now >= cursor.met_at + MAX_UNFENCED_SECONDS
             is_due = peers and (
                 is_late or not self._upstreams.is_unfenced(peers[0].member)
