@@ -30,7 +30,7 @@ UNSEEN_HOST_TIMEOUT: Final = 10.0
 """Seconds after which a new node drops a listed host that it has never met."""
 
 MEETING_SECONDS: Final = 3.0
-"""For so long, a node that joins a running host leaves it to others to drop a host."""
+"""For so long, a node that joins a running host lets its siblings drop other hosts."""
 
 SIBLING_LAG: Final = 2.0
 """Seconds by which a node may learn later than its siblings that a host has left."""
@@ -171,12 +171,14 @@ class Hosts:
     def _list_unsure(self, gone: set[int]) -> set[int]:
         """Return the hosts whose new workers a new worker may only not have met yet.
 
-        A worker that leaves names its siblings to the nodes that it knows of.
+        A worker that leaves names its siblings to the nodes that it knows of. This host
+        is not among them: its last worker may be new, and must hand over at once.
         """
         context = self._context
         if self._is_founder or context.now >= context.started_at + MEETING_SECONDS:
             return set()
-        return {s for s in gone if not self._peers.list_on_host(host_id_of(s))}
+        others = gone - {self._store.shared.host}
+        return {s for s in others if not self._peers.list_on_host(host_id_of(s))}
 
     def _list_vanished(self, listed: Collection[int]) -> list[int]:
         """Return the hosts that have exited or died after they were taken off the list.

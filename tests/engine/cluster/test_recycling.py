@@ -68,3 +68,20 @@ def test_a_new_worker_keeps_a_host_whose_new_worker_it_has_yet_to_meet(world):
     simulator.heal()
     settle(mesh)
     assert OLD == call(mesh, "host-0", "aget_many", KEYS)
+
+
+def test_a_new_worker_that_is_the_last_to_stop_hands_over_at_once(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    call(mesh, "host-0", "aset_many", OLD)
+    simulator, new = mesh.simulator, mesh.add_worker("host-1")
+    simulator.advance(0.3)
+    simulator.leave(1)
+    simulator.advance(0.05)
+
+    mesh._apply(new, new.machine.retire(mesh._now(new)))
+    simulator.advance(1.0)  # Apache kills it after 3 s.
+    simulator.crash(new.index)
+
+    settle(mesh)
+    assert OLD == call(mesh, "host-0", "aget_many", KEYS)
