@@ -14,6 +14,7 @@ from meshcache.codec.keys import full_key
 from meshcache.engine.partitions.ownership import digest_stores
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_receiver import BackupReceiver
+from meshcache.engine.replication.returns import Returns
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.operations import writes
@@ -21,7 +22,7 @@ from meshcache.store.backups import WithdrawReason
 from meshcache.store.partitions import State
 from meshcache.store.recovery import purge
 from meshcache.store.store import LockUnavailable
-from meshcache.wire.messages import Status, Verb, When
+from meshcache.wire.messages import Reason, Refused, Status, Verb, When
 from meshcache.wire.replication import Acknowledged, AskWitness
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History, find_names
@@ -412,10 +413,25 @@ def test_an_owner_that_dies_as_a_split_heals_loses_no_key_and_revives_none(mesh)
     assert dict.fromkeys(range(30), "old") == found
 
 
-@pytest.mark.parametrize("seconds", [6.0, 15.0])
+@pytest.mark.parametrize(("seconds", "fence_delay"), [(6, 0), (15, 0), (15, 1.5)])
 def test_counts_stay_exact_if_a_returning_host_is_late_to_reach_the_others(
-    world, seconds
+    world, monkeypatch, seconds, fence_delay
 ):
+    stop_serving, listed_at = Returns._stop_serving, {}
+
+    def refuse_at_first(returns, route, message):
+        """Let the fence arrive that much later than host-2 lists its sender."""
+        now, store = mesh.simulator.now, mesh.places["host-2"].store
+        if (
+            returns._manager.store.shared.host == store.shared.host
+            and message.store in store.shared.list_hosts()
+            and now < listed_at.setdefault(message.store, now) + fence_delay
+        ):
+            returns._context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
+        else:
+            stop_serving(returns, route, message)
+
+    monkeypatch.setattr(Returns, "_stop_serving", refuse_at_first)
     mesh = start(world, replicas=1, outage_timeout=1.0, witness_timeout=None)
     keys = [find_keys(mesh, "host-2", backup)[0] for backup in ("host-0", "host-1")]
     for key in keys:
