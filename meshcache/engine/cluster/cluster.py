@@ -243,6 +243,9 @@ class Cluster:
         if changed:
             self._follow_replicas()
             self.router.on_members_changed()
+            self.hosts.record_owners(
+                e.member for e in effects if isinstance(e, Changed)
+            )
         doubts = self.swim.counters.late, self.swim.counters.refutations
         if doubts != self._doubts:
             has_stalled, self._doubts = doubts[0] != self._doubts[0], doubts

@@ -7,7 +7,7 @@ weight 0 is draining, and counts as gone.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final, final
 
@@ -20,7 +20,7 @@ from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.settings import Settings
-from meshcache.model import State, host_id_of, store_of
+from meshcache.model import Member, State, host_id_of, store_of
 from meshcache.store.store import StoreSteps
 
 DISCOVERY_POLL_INTERVAL: Final = 0.02
@@ -30,7 +30,7 @@ UNSEEN_HOST_TIMEOUT: Final = 10.0
 """Seconds after which a new node drops a listed host that it has never met."""
 
 MEETING_SECONDS: Final = 3.0
-"""For so long, a node that joins a running host lets its siblings drop other hosts."""
+"""For so long, a node that joins a running host leaves it to others to drop a host."""
 
 SIBLING_LAG: Final = 2.0
 """Seconds by which a node may learn later than its siblings that a host has left."""
@@ -102,6 +102,17 @@ class Hosts:
         alive = {p.member.store for p in self._peers if p.member.state is State.ALIVE}
         return bool(self._ownership.hosts().keys() - alive - {self._store.shared.host})
 
+    def record_owners(self, members: Iterable[Member]) -> None:
+        """Note the listed hosts that were just met, while the table is recomputed.
+
+        One that begins to drain meanwhile never gets into the table, and a new node
+        would keep it on the list for `UNSEEN_HOST_TIMEOUT`.
+        """
+        met = {member.store for member in members if member.routable}
+        met -= {*self._seen, self._store.shared.host}
+        if met and self._ownership.opened:
+            self._seen |= met & self._ownership.hosts().keys()
+
     def _poll_discovery(self, now: float) -> None:
         self.reconcile()
         if self._ownership.opened:
@@ -171,14 +182,14 @@ class Hosts:
     def _list_unsure(self, gone: set[int]) -> set[int]:
         """Return the hosts whose new workers a new worker may only not have met yet.
 
-        A worker that leaves names its siblings to the nodes that it knows of. This host
-        is not among them: its last worker may be new, and must hand over at once.
+        A worker that leaves names its siblings to the nodes that it knows of. A new
+        worker that stops may be the last one, and must hand its own host over at once.
         """
         context = self._context
         if self._is_founder or context.now >= context.started_at + MEETING_SECONDS:
             return set()
-        others = gone - {self._store.shared.host}
-        return {s for s in others if not self._peers.list_on_host(host_id_of(s))}
+        unsure = gone if context.me.weight else gone - {self._store.shared.host}
+        return {s for s in unsure if not self._peers.list_on_host(host_id_of(s))}
 
     def _list_vanished(self, listed: Collection[int]) -> list[int]:
         """Return the hosts that have exited or died after they were taken off the list.

@@ -85,3 +85,19 @@ def test_a_new_worker_that_is_the_last_to_stop_hands_over_at_once(world):
 
     settle(mesh)
     assert OLD == call(mesh, "host-0", "aget_many", KEYS)
+
+
+@pytest.mark.parametrize("age", [0.005, 0.02, 0.05])
+def test_a_new_worker_takes_over_from_a_host_that_stops_just_as_they_meet(world, age):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(2.5)
+    call(mesh, "host-0", "aset_many", OLD)
+    mesh.add_worker("host-0")
+    mesh.simulator.advance(age)  # It is still computing its first table.
+
+    mesh.simulator.leave(0)
+    mesh.drain_host("host-1")
+
+    settle(mesh)
+    assert OLD == call(mesh, "host-0", "aget_many", KEYS)
