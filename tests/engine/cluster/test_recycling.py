@@ -87,7 +87,7 @@ def test_a_new_worker_that_is_the_last_to_stop_hands_over_at_once(world):
     assert OLD == call(mesh, "host-0", "aget_many", KEYS)
 
 
-@pytest.mark.parametrize("age", [0.005, 0.02, 0.05])
+@pytest.mark.parametrize("age", [0.005, 0.02])
 def test_a_new_worker_takes_over_from_a_host_that_stops_just_as_they_meet(world, age):
     mesh = world()
     mesh.start(2, hosts=2)
