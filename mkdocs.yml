@@ -47,7 +47,21 @@ nav:
       - how-it-works.md
       - changelog.md
   - Reference:
-      - reference/api.md
+      - API:
+          - Overview: reference/api.md
+          - reference/api/cache.md
+          - reference/api/functions.md
+          - reference/api/values.md
+          - reference/api/node.md
+          - reference/api/errors.md
+          - reference/api/django.md
+          - reference/api/orm.md
+          - reference/api/asgi.md
+          - reference/api/backends.md
+          - reference/api/limits.md
+          - reference/api/migration.md
+          - reference/api/monitoring.md
+          - reference/api/testing.md
       - reference/settings.md
       - reference/cli.md
       - reference/metrics.md

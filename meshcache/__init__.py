@@ -7,7 +7,7 @@
 
     load_user(7)    # loaded once by one of all your processes, then read from memory
 
-docs/reference/api.md lists the stable names, and describes them.
+docs/reference/api.md lists the stable names, and the pages that describe them.
 """
 
 from typing import Any

@@ -10,9 +10,12 @@ import ast
 import inspect
 import re
 from collections.abc import Iterator
+from enum import Enum
 from functools import cache
+from os.path import relpath
 from pathlib import Path
 from pkgutil import resolve_name
+from textwrap import dedent
 from typing import Any, get_origin
 
 import pytest
@@ -22,11 +25,14 @@ import meshcache.testing
 from meshcache.lifecycle.lifecycle import STOP_TIMEOUT
 
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = DOCS / "reference/api.md", DOCS / "internals/simulator.md"
+TOPICS = sorted((DOCS / "reference/api").glob("*.md"))
+PAGES = DOCS / "reference/api.md", *TOPICS, DOCS / "internals/simulator.md"
+SIGNATURE_WIDTH = 72
 BLOCK = re.compile(r"<!-- api: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 SECTION = re.compile(
     r"^(Args|Attributes|Raises|Returns|Yields):\n((?: .*\n?)+)", re.MULTILINE
 )
+EXAMPLE = re.compile(r"(?<=\n\n)    .*(?:\n+    .*)*")
 INTERNAL = {
     *("after_fork_in_child", "attach", "await_successor", "catch_up", "copy_with"),
     *("count_anew", "find_store_folder", "register", "renew", "start_lazily"),
@@ -39,6 +45,9 @@ CONSTRUCTED = {
     *("Cache", "Node", "Simulator", "ResponseCache", "Dashboard", "MeshCacheCollector"),
 }
 """The classes whose constructor an application calls."""
+
+WITH_OPTIONS = {"meshcache.Cache", "meshcache.memoize", "meshcache.memoize_many"}
+"""The signatures in which `**options` is spelled out."""
 
 ADAPTERS = {
     "meshcache.integrations.asgi": ["ResponseCache", "cached", "lifespan"],
@@ -66,7 +75,8 @@ STABLE = {
     **ADAPTERS,
 }
 
-Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+Definition = ast.ClassDef | Function
 
 
 @cache
@@ -80,7 +90,10 @@ def index_definitions(body: list[ast.stmt]) -> dict[str, Definition]:
 
 
 def find_definition(thing: Any) -> Definition:
-    return index_definitions(parse_module(thing.__module__).body)[thing.__name__]
+    node = parse_module(thing.__module__)
+    for name in thing.__qualname__.split("."):
+        node = index_definitions(node.body)[name]
+    return node
 
 
 def format_section(match: re.Match[str]) -> str:
@@ -94,52 +107,123 @@ def format_section(match: re.Match[str]) -> str:
 
 
 def format_docstring(node: Definition) -> str:
-    return SECTION.sub(format_section, ast.get_docstring(node) or "").rstrip()
+    text = SECTION.sub(format_section, ast.get_docstring(node) or "").rstrip()
+    text = text.replace("- `**options`: see above.\n", "")
+    return EXAMPLE.sub(lambda match: format_code(dedent(match[0])), text)
 
 
-def format_call(name: str, node: Definition | None) -> str:
-    """Return the signature without annotations, or only the name of a property."""
-    if node is None or isinstance(node, ast.ClassDef):
-        return f"`{name}`"
-    if any("property" in ast.unparse(each) for each in node.decorator_list):
-        return f"`{name}`"
-    for argument in ast.walk(node.args):
-        if isinstance(argument, ast.arg):
-            argument.annotation = None
-    arguments = re.sub(r"^self\b(, /)?(, )?", "", ast.unparse(node.args))
-    arguments = arguments.replace("STOP_TIMEOUT", str(STOP_TIMEOUT))
-    prefix = "await " if isinstance(node, ast.AsyncFunctionDef) else ""
-    if any(isinstance(each, ast.Yield) for each in ast.walk(node)):
-        prefix = ""
-    return f"`{prefix}{name}({arguments})`"
+def list_fields(body: list[ast.stmt]) -> list[str]:
+    """Return the public fields in the body of a class, with their types."""
+    return [
+        f"{each.target.id}: {ast.unparse(each.annotation)}"
+        for each in body
+        if isinstance(each, ast.AnnAssign) and not each.target.id.startswith("_")
+    ]
 
 
-def describe(path: str) -> Iterator[str]:
+def list_options(parameter: ast.arg) -> list[str]:
+    """Return the fields of the `TypedDict` behind `**options: Unpack[...]`."""
+    classes = index_definitions(parse_module("meshcache.operations.options").body)
+    node = classes[parameter.annotation.slice.id]
+    bases = [classes[base.id] for base in node.bases if base.id in classes]
+    return [field for each in (*bases, node) for field in list_fields(each.body)]
+
+
+def list_parameters(node: ast.arguments, options: list[str]) -> Iterator[str]:
+    """Yield the parts of a signature, with their types and defaults."""
+
+    def show(parameter: ast.arg, default: ast.expr | None) -> str:
+        return " = ".join(ast.unparse(each) for each in (parameter, default) if each)
+
+    positional = [*node.posonlyargs, *node.args]
+    defaults = [None] * (len(positional) - len(node.defaults)) + node.defaults
+    for parameter, default in zip(positional, defaults, strict=True):
+        if parameter.arg != "self":
+            yield show(parameter, default)
+            if parameter in node.posonlyargs[-1:]:
+                yield "/"
+    if node.vararg or node.kwonlyargs or options:
+        yield f"*{ast.unparse(node.vararg)}" if node.vararg else "*"
+    yield from map(show, node.kwonlyargs, node.kw_defaults)
+    yield from (f"{option} = ..." for option in options)
+    if node.kwarg and not options:
+        yield f"**{ast.unparse(node.kwarg)}"
+
+
+def format_signature(name: str, node: Function) -> str:
+    """Return the signature of a function or constructor, or the type of a property."""
+    result = ast.unparse(node.returns)
+    decorators = " ".join(map(ast.unparse, node.decorator_list))
+    if "property" in decorators:
+        return f"{name}: {result}"
+    if "contextmanager" in decorators:
+        result = re.sub(r"(Iterator|Generator)\[", "ContextManager[", result, count=1)
+    is_generator = any(isinstance(each, ast.Yield) for each in ast.walk(node))
+    is_awaited = isinstance(node, ast.AsyncFunctionDef) and not is_generator
+    start, end = f"{'async def' if is_awaited else 'def'} {name}(", f") -> {result}"
+    if node.name == "__init__":
+        start, end = f"class {name}(", ")"
+    options = list_options(node.args.kwarg) if name in WITH_OPTIONS else []
+    parameters = [
+        each.replace("STOP_TIMEOUT", str(STOP_TIMEOUT)).replace("'", '"')
+        for each in list_parameters(node.args, options)
+    ]
+    if len(line := f"{start}{', '.join(parameters)}{end}") <= SIGNATURE_WIDTH:
+        return line
+    return "\n".join([start, *(f"    {each}," for each in parameters), end])
+
+
+def format_code(text: str) -> str:
+    # Not "python", because tests/test_docs.py runs those blocks.
+    return f"```py\n{text}\n```"
+
+
+def describe(path: str, level: str) -> Iterator[str]:
     """Yield the paragraphs about a function, or about a class and its members."""
     thing = resolve_name(path)
     thing, (module, _, name) = get_origin(thing) or thing, path.rpartition(".")
     node = find_definition(thing)
     is_ambiguous = sum(name in names for names in ADAPTERS.values()) > 1
-    yield f"### {'.'.join(path.split('.')[-2:]) if is_ambiguous else name}"
+    yield f"{level} {'.'.join(path.split('.')[-2:]) if is_ambiguous else name}"
     if not isinstance(node, ast.ClassDef):
-        yield from (format_call(path, node), format_docstring(node))
+        yield from (format_code(format_signature(path, node)), format_docstring(node))
         return
     ours = [c for c in thing.__mro__ if c.__module__.startswith("meshcache.")]
     body = [each for base in reversed(ours) for each in find_definition(base).body]
     members = index_definitions(body)
-    constructor = members.get("__init__") if name in CONSTRUCTED else None
-    yield from (format_call(path, constructor), text := format_docstring(node))
-    fields = getattr(thing, "_fields", None) or getattr(thing, "__members__", None)
-    if fields and "Attributes:" not in text:
-        yield f"It has {', '.join(f'`{field}`' for field in fields)}."
+    if name in CONSTRUCTED:
+        yield format_code(format_signature(path, members["__init__"]))
+    else:
+        fields = [] if module in ADAPTERS else list_fields(body)
+        yield format_code("\n    ".join([f"class {path}", *fields]))
+    yield (text := format_docstring(node))
+    if issubclass(thing, Enum) and "Attributes:" not in text:
+        yield f"It has {', '.join(f'`{each}`' for each in thing.__members__)}."
     if module in ADAPTERS:
         return
     for member, found in members.items():
         text = format_docstring(found)
         is_twin = member[0] == "a" and member[1:] in members and "\n" not in text
         is_internal = member[0] == "_" or {member, f"{name}.{member}"} & INTERNAL
-        if not is_twin and not is_internal:
-            yield from (f"#### {format_call(member, found)}", text)
+        if is_twin or is_internal:
+            continue
+        yield f"{level}# {name}.{member}"
+        if member.startswith("memoize"):
+            link = f"[`meshcache.{member}`](functions.md#{member})"
+            yield f"This is {link}, with this cache's name and defaults."
+        else:
+            yield from (format_code(format_signature(member, found)), text)
+
+
+def link_pages(text: str, page: Path) -> str:
+    """Turn the paths by which docstrings name pages into links from *page*."""
+
+    def link(match: re.Match[str]) -> str:
+        target = DOCS / match[1]
+        title = re.search(r"(?m)^# (.+)", target.read_text(encoding="utf-8"))[1]
+        return f"[{title}]({relpath(target, page.parent)})"
+
+    return re.sub(r"\bdocs/([\w/-]+\.md)", link, text)
 
 
 def tabulate_errors() -> Iterator[str]:
@@ -161,12 +245,13 @@ def tabulate_stable_names() -> Iterator[str]:
 
 def render_page(page: Path) -> str:
     tables = {"errors": tabulate_errors, "stable-names": tabulate_stable_names}
+    level = "##" if page in TOPICS else "###"
 
     def render_block(match: re.Match[str]) -> str:
         name = match[1]
-        body = ["\n".join(tables[name]())] if name in tables else describe(name)
+        body = ["\n".join(tables[name]())] if name in tables else describe(name, level)
         parts = f"<!-- api: {name} -->", *body, "<!-- end -->"
-        return "\n\n".join(filter(None, parts))
+        return link_pages("\n\n".join(filter(None, parts)), page)
 
     return BLOCK.sub(render_block, page.read_text(encoding="utf-8"))
 
@@ -188,7 +273,7 @@ def test_every_stable_name_exists():
 def test_every_public_name_is_described():
     text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
     text = re.sub(r"(?s)<!-- api: stable-names -->.*?<!-- end -->", "", text)
-    named = set(re.findall(r"`(?:meshcache\.)?(\w+)", text))
+    named = set(re.findall(r"(?:`?meshcache\.|`)(\w+)", text))
 
     assert set() == set(meshcache.__all__) - named
 

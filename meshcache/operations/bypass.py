@@ -41,7 +41,7 @@ def bypass() -> Iterator[None]:
     """Disable the caches inside the block, for this thread or task.
 
         with meshcache.bypass():
-            user = load_user(7)      # calls the function
+            user = load_user(7)  # calls the function
 
     Reads miss, and loaders run without storing their results. Writes and invalidations
     still apply. Other threads and tasks keep using the caches, slightly more slowly.

@@ -2,7 +2,7 @@
 
 Both get the same settings except for the backend's name. Several caches are open at
 once, so that settings which share or separate data are compared too. The intended
-differences are listed in docs/reference/api.md; those that these sequences meet
+differences are listed in docs/reference/api/django.md; those that these sequences meet
 are marked "Intended" below.
 """
 
