@@ -66,9 +66,9 @@ class _SharingCheck:
         self._watched: list[Runtime] = []
         make_monitor = Node.make_monitor
 
-        def watch_start(node: Lifecycle, runtime: Runtime) -> Monitor:
-            self._watch(node, runtime)
-            return make_monitor(node, runtime)
+        def watch_start(started: Lifecycle, runtime: Runtime) -> Monitor:
+            self._watch(started, runtime)
+            return make_monitor(started, runtime)
 
         # A test may stop its node again, as an application's lifespan does.
         patch = pytest.MonkeyPatch()

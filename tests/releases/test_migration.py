@@ -201,7 +201,7 @@ def test_a_rollback_does_not_reopen_a_superseded_store(start, old_layout, tmp_pa
 def test_a_sealed_store_opens_in_the_other_release_after_a_reboot(
     start, pytestconfig, tmp_path, is_upgrade
 ):
-    sealing = test_upgrade.install_cached(test_upgrade.RELEASE_0_7, pytestconfig)
+    sealing = test_upgrade.install_cached(test_upgrade.PREVIOUS, pytestconfig)
     first, second = (sealing, CHECKOUT) if is_upgrade else (CHECKOUT, sealing)
     before = start(first, boot_id="an earlier boot")
     populate(before)

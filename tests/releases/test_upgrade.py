@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = RELEASE_0_7 = "3e7dc1e"
+PREVIOUS = "f569fa0"
+RELEASE_0_7 = "3e7dc1e"
 RELEASE_0_6 = "c42d1e7"
 RELEASE_0_5 = "0a93e55"
 RELEASE_0_4 = "a5599d5"
@@ -65,7 +66,7 @@ def previous(pytestconfig):
     scope="module",
     params=[
         *(RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4),
-        *(RELEASE_0_5, RELEASE_0_6, PREVIOUS),
+        *(RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, PREVIOUS),
     ],
 )
 def earlier(request, pytestconfig):
