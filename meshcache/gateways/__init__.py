@@ -6,8 +6,7 @@ this package. The commands that act on a single key are in `meshcache.atomic`.
 
     server      the thread and its listeners
     port        one process per host holds the port, and another takes it over
-    connection  in-order execution and flow control for one client
-    tls         encryption of a client's connection
+    connection  in-order execution, flow control and TLS for one client
     parsing     the base of the protocol parsers
     keyspace    reads and writes of one cache, by byte-string keys
     redis/      RESP2 and RESP3

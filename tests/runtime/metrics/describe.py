@@ -31,6 +31,9 @@ returns them in nested dicts, for one process. `host_stats()` and Prometheus add
 counters of all processes of the host, past and present. Those totals lag by some
 seconds, so a killed process loses its last counts.
 
+`stats()` also keeps the keys of earlier releases, such as `store.bytes_live`. The
+command marks them as deprecated, and names what replaces each. The exporters omit them.
+
 | in `stats()` | in Prometheus | in OpenTelemetry |
 |---|---|---|
 | `store.entries` | `meshcache_store_entries` | `meshcache.store.entries` |
@@ -48,6 +51,8 @@ These are exported as `meshcache_cache_KEY`, with the labels `cache` and `functi
 The three kinds of hit are one metric, `meshcache_cache_hits`, with the label `tier`.
 A function's figures are not included in its cache's. A host tracks 512 names, and
 counts further ones as `(other)`.
+
+Expiries and evictions are counted in each store, so they include those of backups.
 """
 _MIGRATION: Final = """\
 ## Moving from Redis
