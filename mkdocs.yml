@@ -1,17 +1,35 @@
 site_name: meshcache
+site_description: A cache that all your Python workers share, with no server to run.
 theme:
-  name: readthedocs
-  highlightjs: false
+  name: material
+  font: false # The site loads nothing from other servers.
+  icon:
+    logo: material/hexagon-multiple
+  features:
+    - content.code.copy
+    - navigation.footer
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
 markdown_extensions:
+  - toc:
+      permalink: true
   - pymdownx.highlight:
-      noclasses: true
+      pygments_lang_class: true
   - pymdownx.superfences:
       relaxed_headers: true
 validation:
   omitted_files: warn
   anchors: warn
 plugins:
-  - search
+  - search:
+      separator: '[\s\-.,:=()]+' # So that "incr" finds "Cache.incr".
 extra_css:
   - style.css
 hooks:

@@ -1,4 +1,4 @@
-"""Makes the README the first page of the site that MkDocs builds."""  # noqa: INP001
+"""Adapts the Markdown of the repository to the site that MkDocs builds."""  # noqa: INP001
 
 from __future__ import annotations
 
@@ -14,3 +14,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     content = readme.replace("](docs/", "](")
     files.append(File.generated(config, "index.md", content=content))
     return files
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Mark the tables of settings, which `style.css` lays out for a phone."""
+    head = "\n<thead>\n<tr>\n<th>setting</th>\n<th>default</th>\n<th>allowed</th>"
+    return html.replace(f"<table>{head}", f"<table data-settings>{head}")
