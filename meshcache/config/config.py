@@ -343,9 +343,11 @@ class Config(Deprecated):
         none="no limit",
         none_word="never",
         meaning="With replicas=1, how long a host refuses incr, add, touch and locks "
-        "after it has lost all others at once. It then serves alone.",
-        choose="`never` keeps counters and locks exact however long a host is cut "
-        "off, but the last host to survive then refuses logins until another joins.",
+        "after it has lost all others at once. It then serves alone. It does not "
+        "refuse at all if the others are one host, or share another zone or machine.",
+        choose="With `never`, it refuses for as long as it is cut off, which keeps "
+        "counters and locks exact. But the last host to survive then refuses logins "
+        "until another joins.",
     )
     zone: str = setting(
         "",
