@@ -36,10 +36,6 @@ settings.register_profile("ci", settings.get_profile("quick"), derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "quick")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "release: a slow test for `.ci/run release`")
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--worlds",
@@ -55,12 +51,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return (is_quick and has_only_slow_tests(collection_path)) or None
 
 
-def pytest_collection_modifyitems(
-    config: pytest.Config, items: list[pytest.Item]
-) -> None:
-    # A mutation run chooses among all variants, by their cost.
-    if not config.pluginmanager.has_plugin("tests.mutation.plugin"):
-        mark_release_tests(items)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    mark_release_tests(items)
     # Start the files with the longest timeouts first, so that none runs alone.
     longest: dict[object, float] = {}
     for item in items:

@@ -1,16 +1,12 @@
-"""Tell the quick tests, the slow ones and those of `release_only.toml` apart."""
+"""Tell the quick tests, the slow ones and those for a release apart."""
 
 from __future__ import annotations
 
 import re
-import tomllib
 from collections import defaultdict
 from pathlib import Path
 
 import pytest
-
-Table = dict[str, dict[str, list[str]]]
-"""By file and function, the ids of the variants that run for every change."""
 
 _SLOW_MODULE = re.compile(
     rb"^pytestmark = (\[[^]]*)?pytest\.mark\.slow\b", re.MULTILINE
@@ -22,28 +18,30 @@ def has_only_slow_tests(path: Path) -> bool:
     return path.match("test_*.py") and bool(_SLOW_MODULE.search(path.read_bytes()))
 
 
-def read_table() -> Table:
-    return tomllib.loads(Path(__file__).with_name("release_only.toml").read_text())
-
-
-def select_release_tests(node_ids: list[str], table: Table) -> set[str]:
-    """Return those of the collected tests that only a release must pass."""
-    variants = defaultdict(set)
-    for node_id in node_ids:
-        variants[node_id.partition("[")[0]].add(node_id)
-    selected = set()
-    for path, functions in table.items():
-        for function, ids in functions.items():
-            name = f"{path}::{function}"
-            kept = {f"{name}[{each}]" for each in ids}
-            # If a kept variant was renamed, running all is better than running none.
-            if kept <= variants[name]:
-                selected |= variants[name] - kept
-    return selected
-
-
 def mark_release_tests(items: list[pytest.Item]) -> None:
-    selected = select_release_tests([item.nodeid for item in items], read_table())
+    """Mark as `release` each slow variant that no `release_unless` mark keeps."""
+    functions = defaultdict(list)
     for item in items:
-        if item.nodeid in selected and item.get_closest_marker("slow"):
-            item.add_marker(pytest.mark.release)
+        if item.get_closest_marker("release_unless"):
+            functions[item.parent, item.originalname].append(item)
+    for variants in functions.values():
+        rules = [mark.kwargs for mark in variants[0].iter_markers("release_unless")]
+        # If a kept variant was renamed, running all is better than running none.
+        if not all(_has_all_values(variants, rule) for rule in rules):
+            continue
+        for item in variants:
+            is_kept = any(_matches(item, rule) for rule in rules)
+            if not is_kept and item.get_closest_marker("slow"):
+                item.add_marker(pytest.mark.release)
+
+
+def _matches(item: pytest.Function, rule: dict[str, list]) -> bool:
+    return all(item.callspec.params[name] in values for name, values in rule.items())
+
+
+def _has_all_values(variants: list[pytest.Function], rule: dict[str, list]) -> bool:
+    return all(
+        any(_matches(item, rule | {name: [value]}) for item in variants)
+        for name, values in rule.items()
+        for value in values
+    )

@@ -194,6 +194,7 @@ def test_a_ttl_of_zero_or_less_deletes_the_key(spot, do, until, ttl):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_writes_succeed_while_hosts_are_replaced(make_node):
     # A busy machine makes no answer late.
     patient = {"host_lane": False, "linger": 0, "request_timeout": 10}

@@ -245,6 +245,7 @@ def unraisable(monkeypatch):
     gc.collect()
 
 
+@pytest.mark.release_unless(hosts=[1])
 @pytest.mark.parametrize("kind", CALLS)
 def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name, unraisable):
     scene, rng, count = Scene(hosts, kind, name), random.Random(kind), 0
@@ -266,6 +267,8 @@ def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name, unrai
     assert count
 
 
+@pytest.mark.release_unless(kind=["set"], owner=[1])
+@pytest.mark.release_unless(kind=["incr"], owner=[0])
 @pytest.mark.parametrize("hosts", [1], ids=["backups"], indirect=True)
 @pytest.mark.parametrize(
     ("owner", "has_copy"),

@@ -60,6 +60,8 @@ def filled(hosts):
     return names
 
 
+@pytest.mark.release_unless(do=["sync"], writer=["third"])
+@pytest.mark.release_unless(do=["async"], remove=[REMOVALS["delete"]])
 @pytest.mark.parametrize("writer", WRITERS)
 @pytest.mark.parametrize("remove", REMOVALS.values(), ids=REMOVALS)
 def test_a_removal_returns_after_the_backup_has_it(  # noqa: PLR0917

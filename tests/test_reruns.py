@@ -68,7 +68,10 @@ def run_planted(folder, *names):
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("name", "message"),
-    [("stale", "assert 'new' == 'old'"), ("crash", "crashed while running")],
+    [
+        ("stale", "assert 'new' == 'old'"),
+        pytest.param("crash", "crashed while running", marks=pytest.mark.release),
+    ],
     ids=["stale read", "crash"],
 )
 def test_a_failure_of_the_first_run_alone_fails_ci(tmp_path, name, message):

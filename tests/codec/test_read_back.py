@@ -338,6 +338,7 @@ def test_answers_of_openai_are_cached(cache, url):
         check_answer(cache, hint, answers.parse, text_format=Drink)
 
 
+@pytest.mark.release
 def test_answers_of_anthropic_are_cached(cache, url):
     anthropic = pytest.importorskip("anthropic")
     http = anthropic.DefaultHttpxClient(trust_env=False)

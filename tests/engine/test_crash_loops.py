@@ -57,6 +57,7 @@ def kill_mover(scene):
     scene.simulator.crash(mover.index)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("end", ["worker", "host", "host and join"])
 def test_a_crash_in_a_merge_loses_none_of_the_discarded_entries(world, end):
     scene = Scene(world, None, 1)
@@ -73,6 +74,7 @@ def test_a_crash_in_a_merge_loses_none_of_the_discarded_entries(world, end):
     scene.recover()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_merging", [False, True])
 def test_a_new_host_gets_the_keys_that_a_restarted_one_lacks(
     world, monkeypatch, is_merging
@@ -97,6 +99,7 @@ def test_a_new_host_gets_the_keys_that_a_restarted_one_lacks(
     scene.recover()
 
 
+@pytest.mark.release
 def test_a_host_that_began_to_stop_before_a_restart_backs_up_its_handover(
     world, monkeypatch
 ):
@@ -115,6 +118,7 @@ def test_a_host_that_began_to_stop_before_a_restart_backs_up_its_handover(
     scene.recover()
 
 
+@pytest.mark.release
 def test_a_host_that_restarts_only_to_stop_can_crash_in_its_handover(
     world, monkeypatch
 ):
@@ -151,6 +155,7 @@ def test_a_restart_does_not_make_a_backup_current_that_has_missed_writes(world):
     assert discarded == {"host-1"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_crash_loop_during_a_deploy_loses_no_key(world, seed):
     rng, scene = random.Random(seed), Scene(world, None, seed + 1)

@@ -27,6 +27,7 @@ from tests.engine.histories import FAULTS, History
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+@pytest.mark.release_unless(fault=["join", "leave", "crash", "outage", "split"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_cluster_recovers_from_each_fault(world, fault):
     history = History(world, FAULTS.index(fault), hosts=3)
@@ -130,6 +131,7 @@ DEFECTS = {
 }
 
 
+@pytest.mark.release_unless(defect=["readers keep their copies", "blocks are dropped"])
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_the_checker_notices_a_planted_defect(world, monkeypatch, defect):
     *patch, fault, symptom = DEFECTS[defect]

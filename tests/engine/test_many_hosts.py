@@ -44,7 +44,7 @@ def stop_hosts(mesh, names):
     settle(mesh)
 
 
-@pytest.mark.parametrize("hosts", [4, 10])
+@pytest.mark.parametrize("hosts", [4, pytest.param(10, marks=pytest.mark.release)])
 def test_the_messages_of_each_operation_are_bounded(world, hosts):
     mesh, calls = world(replicas=1), 100
     mesh.start(hosts, hosts)
@@ -73,7 +73,7 @@ def test_the_messages_of_each_operation_are_bounded(world, hosts):
         assert sent["messages"] <= calls * messages + upkeep, make_call(0)
 
 
-@pytest.mark.parametrize("workers", [2, 6])
+@pytest.mark.parametrize("workers", [2, pytest.param(6, marks=pytest.mark.release)])
 def test_a_worker_keeps_one_link_to_each_host(world, workers, monkeypatch):
     monkeypatch.setattr(Store, "is_half_full", lambda _: True)
     mesh, hosts = world(replicas=1), 4
@@ -96,6 +96,7 @@ def test_a_worker_keeps_one_link_to_each_host(world, workers, monkeypatch):
     assert max(Counter(address for _, address in links).values()) <= 3 * (hosts - 1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("hosts", [4, pytest.param(8, marks=pytest.mark.release)])
 def test_a_join_and_a_shutdown_cost_each_pair_of_hosts_few_messages(world, hosts):
     mesh = world(replicas=1)
@@ -138,8 +139,10 @@ def test_fifty_hosts_keep_every_key_through_a_deploy_and_a_death(world):
 @pytest.mark.parametrize(
     "limits",
     [
-        [(readers, "_host_bit", lambda _row: 1)],
-        [(tables, "MAX_ROWS", 2)],
+        pytest.param(
+            [(readers, "_host_bit", lambda _row: 1)], marks=pytest.mark.release
+        ),
+        pytest.param([(tables, "MAX_ROWS", 2)], marks=pytest.mark.release),
         [(router, "HOSTS", 3), (manager, "HOSTS", 3)],
     ],
     ids=["reader bits", "hosts with copies", "owners"],
@@ -165,7 +168,7 @@ def test_past_a_limit_all_hosts_still_agree(world, monkeypatch, limits, replicas
     check({})
 
 
-@pytest.mark.parametrize("members", [30, 60])
+@pytest.mark.parametrize("members", [pytest.param(30, marks=pytest.mark.release), 60])
 def test_gossip_about_many_changes_uses_a_fixed_number_of_links(members):
     simulator = Simulator(1)
     simulator.start(members)

@@ -102,6 +102,7 @@ def drain(scene, host):
     scene.mesh.drain_host(host)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("fault", "change", "end"), ALL if IS_LONG else SAMPLE)
 def test_a_change_around_a_return_loses_no_key(world, monkeypatch, fault, change, end):
     scene = Scene(world, None, 1)
@@ -121,6 +122,7 @@ def test_a_change_around_a_return_loses_no_key(world, monkeypatch, fault, change
     finish(scene, fault, end)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_changes_at_the_moment_of_a_return_lose_no_key(world, monkeypatch, seed):
     rng, scene = random.Random(seed), Scene(world, None, seed + 2)

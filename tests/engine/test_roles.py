@@ -129,7 +129,9 @@ def test_a_join_ends_although_a_replaced_sender_adopts_its_backups(world, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", ["accept", "acknowledge"])
+@pytest.mark.parametrize(
+    "step", ["accept", pytest.param("acknowledge", marks=pytest.mark.release)]
+)
 def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
     world, monkeypatch, step
 ):

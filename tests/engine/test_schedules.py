@@ -143,6 +143,7 @@ class Schedule:
             self.known[host, key] = min(self.known[host, key], self.confirmed[key])
 
 
+@pytest.mark.release_unless(seed=[0])
 @pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "seed",
@@ -178,10 +179,9 @@ def test_the_checker_notices_a_stale_value(world):
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(seed=[0], replicas=[0])
 @pytest.mark.parametrize("replicas", [0, 1])
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(s, marks=pytest.mark.release) for s in range(1, SEEDS))]
-)
+@pytest.mark.parametrize("seed", range(SEEDS))
 def test_no_read_is_stale_during_a_rolling_replacement(world, seed, replicas):
     mesh = world(seed, ROUGH[replicas], replicas=replicas)
     mesh.start(3, hosts=3)

@@ -18,6 +18,7 @@ from tests.engine.sweep import CHANGES, Run, Scene, flap, perform
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("change", CHANGES)
 def test_no_key_is_lost_if_a_host_fails_during_a_change(change):
     arguments = f"-m tests.engine.sweep --change {change} --share 0.02".split()
@@ -34,6 +35,7 @@ def test_no_key_is_lost_if_a_host_fails_during_a_change(change):
     assert " 0 of 0 " not in done.stdout
 
 
+@pytest.mark.release
 def test_the_sweep_notices_writes_that_do_not_wait_for_backups(world, monkeypatch):
     monkeypatch.setattr(
         writes.Write, "_select_backed_up", lambda write: write.log.executed.clear()
@@ -43,10 +45,12 @@ def test_the_sweep_notices_writes_that_do_not_wait_for_backups(world, monkeypatc
         [perform(world, Run("join", step, "host-1", "kill")) for step in (3, 4, 5)]
 
 
+@pytest.mark.release
 def test_a_returning_host_is_not_read_from_before_it_knows_that_it_was_replaced(world):
     perform(world, Run("return", 2, "host-0", "kill"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("step", [7, 10])
 def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step):
     perform(world, Run("return", step, "host-2", "restart_empty"))
@@ -89,22 +93,27 @@ def test_a_new_host_accepts_the_backups_of_a_source_that_died_in_a_backfill(worl
     perform(world, Run("empty_restart", 16, "host-3", "kill"))
 
 
+@pytest.mark.release
 def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(world):
     perform(world, Run("restart", 9, "host-1", "cut_off"))
 
 
+@pytest.mark.release
 def test_a_count_that_has_waited_through_a_pause_waits_for_the_merge(world):
     perform(world, Run("restart", 7, "host-1", "pause"))
 
 
+@pytest.mark.release
 def test_a_count_from_before_a_pause_fails_if_the_successor_lacked_it(world):
     perform(world, Run("restart", 7, "host-2", "pause"))
 
 
+@pytest.mark.release
 def test_a_dead_writers_delete_reaches_the_backup_of_a_restarted_host(world):
     perform(world, Run("quick_restart", 7, "host-0", "kill"))
 
 
+@pytest.mark.release
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene = Scene(world, "return", 1)
     steps = scene.play()
@@ -127,15 +136,18 @@ def test_a_delete_removes_what_a_backup_has_kept_of_a_lost_key(world):
     assert not any(map(scene.read_stores, remnants))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [1, 9, 15, 25, 31])
 def test_a_flapping_host_never_has_the_only_copy_of_a_key(world, seed):
     flap(world, seed, is_busy=False)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_busy_host_that_keeps_failing_never_has_the_only_copy_of_a_key(world, seed):
     flap(world, seed, is_busy=True)
 
 
+@pytest.mark.release
 def test_a_read_finds_the_holder_of_a_partition_that_is_yet_to_move_here(world):
     flap(world, 42, is_busy=True)

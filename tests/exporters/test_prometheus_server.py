@@ -80,6 +80,7 @@ def ports(tmp_path, cluster, free_port):
         yield web, api
 
 
+@pytest.mark.release
 def test_totals_match_the_requests_while_workers_are_replaced(ports, until):
     web, api = ports
 

@@ -41,6 +41,7 @@ def compare(hosts, port_of, real_redis, real_memcached, wire):
     return compare_results
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("parser", ["python", "hiredis"])
 def test_python_libraries(compare, parser):
     compare(sys.executable, "scenarios.py", parser)

@@ -92,6 +92,7 @@ def load_lock_scripts(client):
     ]
 
 
+@pytest.mark.release_unless(nodes=["two hosts"], protocol=[3])
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_redis_commands_match_a_real_server(nodes, protocol, real_redis, wire, port_of):
     ours, real = [wire(port_of(n)) for n in nodes], [wire(real_redis) for _ in nodes]
@@ -119,6 +120,7 @@ def test_redis_commands_match_a_real_server(nodes, protocol, real_redis, wire, p
             break
 
 
+@pytest.mark.release_unless(nodes=["two hosts"], protocol=[3])
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_redis_pubsub_matches_a_real_server(nodes, protocol, real_redis, wire, port_of):
     def converse(subscriber, publisher):
@@ -179,6 +181,7 @@ class MemcachedServer:
         return word
 
 
+@pytest.mark.release_unless(nodes=["two hosts"], templates=[META])
 @pytest.mark.parametrize("templates", [TEXT, META], ids=["text", "meta"])
 def test_memcached_commands_match_a_real_server(
     nodes, templates, real_memcached, wire, port_of

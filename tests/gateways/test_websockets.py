@@ -111,6 +111,7 @@ def check_takeover(rooms, holder, ending, until):
         wait_for_delivery([sender, remote], until)
 
 
+@pytest.mark.release
 def test_messages_reach_both_hosts_also_after_the_gateway_moves(
     tmp_path, cluster, free_port, until
 ):

@@ -97,7 +97,7 @@ class Two(One):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", ["1", "2"])
+@pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.release)])
 def test_django_tests_neither_read_nor_change_the_site(run_python, tmp_path, workers):
     pytest.importorskip("django")
     (tmp_path / "settings.py").write_text(SETTINGS)

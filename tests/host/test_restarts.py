@@ -345,13 +345,19 @@ def test_a_rebuild_ends_on_time(machine, monkeypatch):
         {"observer": True, "max_bytes": "2MB", "linger": 0},
         {"host_lane": False},
         {"replicas": 1, "max_bytes": "20MB"},
-        {"observer": True, "seeds": "127.0.0.1:1", "request_timeout": 0.1},
-        {
-            "observer": True,
-            "seeds": [lambda: 1 / 0],
-            "request_timeout": 0.1,
-            "outage_timeout": 0,
-        },
+        pytest.param(
+            {"observer": True, "seeds": "127.0.0.1:1", "request_timeout": 0.1},
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            {
+                "observer": True,
+                "seeds": [lambda: 1 / 0],
+                "request_timeout": 0.1,
+                "outage_timeout": 0,
+            },
+            marks=pytest.mark.release,
+        ),
     ],
     ids=["observer", "private", "replicas", "refusing seed", "failing seed"],
 )
@@ -425,10 +431,11 @@ def run_until_line(call, number):
     return bool(code)
 
 
+@pytest.mark.release_unless(change=["resize"], stride=[47])
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-@pytest.mark.parametrize("stride", [47, pytest.param(1, marks=pytest.mark.release)])
+@pytest.mark.parametrize("stride", [47, 1])
 def test_a_kill_at_each_step_leaves_all_entries_or_none(machine, change, stride):
     machine.populate()
     saved = shutil.copytree(machine.disk, machine.disk.with_name("saved"))

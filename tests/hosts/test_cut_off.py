@@ -11,6 +11,7 @@ KEYS = 30
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
+@pytest.mark.release
 def test_a_host_that_returns_undoes_no_count(lab, capfd):
     mesh = lab(3)
     mesh.settings |= {"MESHCACHE_REPLICAS": "1", "MESHCACHE_OUTAGE_TIMEOUT": "3"}

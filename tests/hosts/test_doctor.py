@@ -117,6 +117,7 @@ def test_a_healthy_cluster_is_quiet_and_a_dead_host_is_logged_once(site, until):
     assert 1 == site.read_log(1).count("WARNING")
 
 
+@pytest.mark.release
 def test_doctor_reports_blocked_ports(site):
     site.start(2)
     site.run(2)
@@ -127,6 +128,7 @@ def test_doctor_reports_blocked_ports(site):
     assert ":7946" in site.diagnose()["control port"]
 
 
+@pytest.mark.release
 def test_doctor_reports_a_wrong_secret_and_an_unresolvable_seed(site):
     site.start(2, MESHCACHE_SECRET="not the secret of the others")
     site.run(1, "0"), site.run(2, "0")
@@ -137,7 +139,9 @@ def test_doctor_reports_a_wrong_secret_and_an_unresolvable_seed(site):
     assert {"secret", "dns"} <= problems.keys()
 
 
-@pytest.mark.parametrize("native", ["yes", "no"])
+@pytest.mark.parametrize(
+    "native", ["yes", pytest.param("no", marks=pytest.mark.release)]
+)
 def test_doctor_reports_an_incompatible_openssl_policy(site, tmp_path, native):
     (policy := tmp_path / "openssl.cnf").write_text(RSA_ONLY_POLICY)
     site.start(2, OPENSSL_CONF=str(policy), MESHCACHE_NATIVE=native)

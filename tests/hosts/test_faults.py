@@ -211,6 +211,7 @@ class FaultRun:
         time.sleep(0.5)  # The next fault should hit writes that were just confirmed.
 
 
+@pytest.mark.release
 @pytest.mark.timeout(DURATION + 600)
 def test_no_fault_leaves_a_stale_value_or_empties_the_cache(deployment):
     faults = FAULTS.split(",")

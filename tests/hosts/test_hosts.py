@@ -49,6 +49,7 @@ def test_a_rolling_replacement_of_hosts_reloads_almost_no_keys(lab):
     assert mesh.loads().total() - before <= KEYS // 100
 
 
+@pytest.mark.release
 def test_replacing_all_workers_of_a_host_moves_no_partitions(lab):
     mesh = lab(2)
     mesh.start(1, workers=2)

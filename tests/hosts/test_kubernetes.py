@@ -19,7 +19,9 @@ FETCH = (
 )
 
 
-@pytest.mark.parametrize("version", ["1.30", "1.37"])
+@pytest.mark.parametrize(
+    "version", ["1.30", pytest.param("1.37", marks=pytest.mark.release)]
+)
 def test_manifests_match_the_kubernetes_schema(version):
     schema = pytest.importorskip("kubernetes_validate")
     for manifest in load_all():

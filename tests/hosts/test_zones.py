@@ -14,6 +14,7 @@ KEYS = 3000
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
+@pytest.mark.release
 def test_six_hosts_in_three_zones_lose_a_zone_and_no_entry(lab):
     mesh = lab(6)
     for number, zone in enumerate("aabbcc", 1):

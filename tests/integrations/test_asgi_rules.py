@@ -146,8 +146,10 @@ def test_a_successful_write_invalidates_all_variants(origin, runner, status, ans
 
 
 @pytest.mark.parametrize("warm", [False, True])
-@pytest.mark.parametrize("ttl", [None, 60])
-@pytest.mark.parametrize("vary", [{}, {"vary": "user-agent"}])
+@pytest.mark.parametrize("ttl", [pytest.param(None, marks=pytest.mark.release), 60])
+@pytest.mark.parametrize(
+    "vary", [pytest.param({}, marks=pytest.mark.release), {"vary": "user-agent"}]
+)
 @pytest.mark.parametrize("how", ["tag", "clear", "put", "uncommitted"])
 @pytest.mark.slow
 def test_an_invalidation_during_rendering_wins(

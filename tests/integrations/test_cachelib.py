@@ -75,7 +75,11 @@ print(shop.get("page"), blog.get("lasting"), shop.delete_many("page"))
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "releases",
-    ["flask-caching==2.0.2 cachelib==0.9.0", "flask-caching==2.3.1", ""],
+    [
+        "flask-caching==2.0.2 cachelib==0.9.0",
+        pytest.param("flask-caching==2.3.1", marks=pytest.mark.release),
+        pytest.param("", marks=pytest.mark.release),
+    ],
     ids=["2.0", "2.3", "installed"],
 )
 def test_flask_caching_settings_apply_in_each_release(releases, tmp_path):

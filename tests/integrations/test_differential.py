@@ -265,6 +265,7 @@ def make_django_operation(rng, *, is_builtin):
     return name, operation
 
 
+@pytest.mark.release_unless(world=["callers on two hosts"])
 @pytest.mark.parametrize("backend", [RedisCache, DjangoRedisCache])
 def test_django_backend_matches_redis(world, backend, monkeypatch):
     monkeypatch.setitem(vars(settings), "_wrapped", UserSettingsHolder(global_settings))

@@ -164,6 +164,7 @@ def check_dialogue(dialogue: str, shell: Shell, until) -> None:
         assert expected.fullmatch(output), f"{command}\n{output}"
 
 
+@pytest.mark.release_unless(page=["guides/testing"])
 @pytest.mark.parametrize("page", FOLLOWED)
 def test_guide_commands_work_as_written_twice(page, shell, until):
     for module in FOLLOWED[page].split():

@@ -58,7 +58,9 @@ def advance(redis_url, monkeypatch):
 
 
 @every_strategy
-@pytest.mark.parametrize("scheme", ["meshcache", "async+meshcache"])
+@pytest.mark.parametrize(
+    "scheme", ["meshcache", pytest.param("async+meshcache", marks=pytest.mark.release)]
+)
 def test_generated_requests_get_the_decisions_of_redis(  # noqa: PLR0917
     strategy, scheme, make_node, redis_url, advance, runner
 ):
@@ -97,6 +99,7 @@ def test_generated_requests_get_the_decisions_of_redis(  # noqa: PLR0917
     theirs.storage.storage.close()
 
 
+@pytest.mark.release
 def test_a_large_moving_window_stays_small_and_admits_no_excess(make_node):
     node = make_node(directory=False)
     limiter = STRATEGIES["moving-window"](
@@ -117,6 +120,7 @@ def test_a_large_moving_window_stays_small_and_admits_no_excess(make_node):
     )
 
 
+@pytest.mark.release_unless(strategy=["fixed-window"])
 @every_strategy
 def test_concurrent_tasks_on_two_hosts_get_exactly_the_limit(strategy, pair, name):
     limiters = [
@@ -195,6 +199,7 @@ def start_workers(folder, cluster, hosts, peers):
         yield workers
 
 
+@pytest.mark.release
 def test_eight_processes_on_two_hosts_admit_as_many_as_on_redis(
     tmp_path, cluster, redis_url
 ):
@@ -238,6 +243,7 @@ def test_a_hit_raises_while_its_owner_is_unreachable(
         until(lambda: not storage.check())
 
 
+@pytest.mark.release_unless(strategy=["fixed-window"])
 @every_strategy
 def test_flask_limiter_counts_across_hosts(strategy, pair, name):
     flask = pytest.importorskip("flask")
@@ -262,6 +268,7 @@ def test_flask_limiter_counts_across_hosts(strategy, pair, name):
     assert [*"2100"] == [reply.headers["X-RateLimit-Remaining"] for reply in replies]
 
 
+@pytest.mark.release_unless(strategy=["fixed-window"])
 @every_strategy
 def test_slowapi_counts_across_hosts(strategy, pair, name):
     slowapi, httpx = pytest.importorskip("slowapi"), pytest.importorskip("httpx")

@@ -45,7 +45,9 @@ def wait_until(condition):
         time.sleep(0.02)
 
 
-@pytest.mark.parametrize("write", [("add", "lock", 1), ("clear",)])
+@pytest.mark.parametrize(
+    "write", [("add", "lock", 1), pytest.param(("clear",), marks=pytest.mark.release)]
+)
 def test_a_write_waits_for_a_slow_lookup(make_host, write):
     def look_up():
         time.sleep(4.0)
@@ -162,7 +164,11 @@ uvicorn.Server(uvicorn.Config(get_asgi_application())).run([listener])
 """
 
 
-@pytest.mark.parametrize("program", [SERVER, DJANGO_SERVER], ids=["asgi", "django"])
+@pytest.mark.parametrize(
+    "program",
+    [SERVER, pytest.param(DJANGO_SERVER, marks=pytest.mark.release)],
+    ids=["asgi", "django"],
+)
 def test_uvicorn_hands_over_on_sigterm(make_host, tmp_path, program):
     pytest.importorskip("uvicorn")
     pytest.importorskip("django")

@@ -167,7 +167,9 @@ def test_a_worker_stays_until_one_that_is_starting_has_joined(reload):
     assert moved == other.stats()["engine"]["partitions_moved"]
 
 
-@pytest.mark.parametrize("at_exit", [False, True])
+@pytest.mark.parametrize(
+    "at_exit", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_worker_does_not_rely_on_a_sibling_that_is_stopping_too(reload, at_exit):
     _, old, start_sibling = reload
     start_sibling(STOPPING_WORKER)

@@ -671,11 +671,13 @@ def caught_by(mutation: Mutation | None) -> str | None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_every_check_passes_without_mutations():
     assert None is caught_by(None)
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(mutation=MUTATIONS[:1])
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda m: m.rule.replace(" ", "-"))
 def test_every_mutation_is_detected(mutation):
     assert caught_by(mutation) is not None

@@ -46,7 +46,9 @@ def count_messages(simulator):
     return sum(each.messages.total() for each in simulator.network.traffic.values())
 
 
-@pytest.mark.parametrize("workers", [24, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "workers", [24, pytest.param(400, marks=[pytest.mark.slow, pytest.mark.release])]
+)
 def test_a_recycled_worker_causes_at_most_four_messages_for_each_member(workers):
     simulator = start(workers)
     began = count_messages(simulator)

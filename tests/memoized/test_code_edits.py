@@ -482,6 +482,7 @@ def test_an_unknown_identity_is_rejected():
         meshcache.memoize(identity="source")
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_workers_of_a_real_application_agree():
     script = Path(__file__).with_name("framework_app.py")

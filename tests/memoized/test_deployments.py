@@ -56,7 +56,9 @@ def rate():
 """
 
 
-@pytest.mark.parametrize("form", ["zip", "compiled"])
+@pytest.mark.parametrize(
+    "form", ["zip", pytest.param("compiled", marks=pytest.mark.release)]
+)
 def test_a_release_without_source_files_has_its_own_results(python, app, form):
     def deploy(rate):
         target = app / "build"
@@ -129,6 +131,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.release
 def test_doctor_and_caches_show_workers_that_do_not_share(
     environment, python, app, until
 ):
@@ -201,6 +204,7 @@ assert pickle.loads(pickle.dumps(Shop.price)) is Shop.price
 """
 
 
+@pytest.mark.release
 def test_functions_of_a_script_share_results_with_their_cloudpickled_copies(
     python, app
 ):

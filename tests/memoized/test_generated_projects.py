@@ -93,6 +93,7 @@ def render(modules, numbers, etc):
     }
 
 
+@pytest.mark.release
 @settings(
     max_examples=4 * settings().max_examples,
     suppress_health_check=[HealthCheck.function_scoped_fixture],

@@ -174,7 +174,10 @@ MANY_SEEDS = range(12, 3000 if os.environ.get("TESTS_LONG") else 150)
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(12), pytest.param(MANY_SEEDS, marks=pytest.mark.slow)],
+    [
+        range(12),
+        pytest.param(MANY_SEEDS, marks=[pytest.mark.slow, pytest.mark.release]),
+    ],
     ids=["few", "many"],
 )
 def test_results_are_the_same_with_and_without_the_cache(pair, name, runner, seeds):

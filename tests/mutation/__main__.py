@@ -88,7 +88,7 @@ def make_snapshot(folder: Path, seed: int, size: int) -> None:
 
 def run_pytest(folder: Path, tests: list[str]) -> None:
     command = [sys.executable, "-m", "pytest", "-p", "tests.mutation.plugin"]
-    options = ["-m", "not processes and not release", "--timeout=90", "--tb=line"]
+    options = ["-m", "not processes", "--timeout=90", "--tb=line"]
     # The sweep runs in other processes, where no mutation can be turned on.
     options.append("--deselect=tests/engine/test_sweep.py::test_no_key_is_lost")
     environment = os.environ | {"CI": "1", "PYTHONPATH": str(folder)}

@@ -305,7 +305,10 @@ def compare(seed, calls, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault_share", "replicas"), [(0, 0), (0.1, 0), (0.1, 1)])
+@pytest.mark.parametrize(
+    ("fault_share", "replicas"),
+    [(0, 0), (0.1, 0), pytest.param(0.1, 1, marks=pytest.mark.release)],
+)
 def test_both_paths_make_the_same_requests_and_changes(fault_share, replicas):
     built = compare(1, 500, fault_share=fault_share, replicas=replicas)
 

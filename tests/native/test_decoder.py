@@ -459,6 +459,7 @@ def test_decoding_leaks_nothing(alone, check_leaks):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_extensions_and_the_encoder_leak_nothing(compiled, check_leaks):
     from tests.fuzz import value_target
 

@@ -232,6 +232,7 @@ def test_keyboard_interrupt_propagates_from_a_lookup(store):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_lookups_do_not_leak(store, check_leaks):
     door = array("Q")
     check_leaks(lambda: looked(find_many, store, NAMES, door))

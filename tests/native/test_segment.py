@@ -201,6 +201,7 @@ class Twins:
         assert (reached[0], came[0]) == (reached[1], came[1])
 
 
+@pytest.mark.release_unless(seed=[6, 7, 8])
 @pytest.mark.parametrize(
     "seed", [6, *(pytest.param(n, marks=pytest.mark.slow) for n in range(7, 18))]
 )

@@ -154,6 +154,7 @@ def test_too_many_members_are_refused_and_nothing_changes():
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(n=[3, 16])
 @pytest.mark.parametrize("n", SIZES)
 def test_load_is_balanced_within_a_tenth_and_a_change_moves_little(n):
     rng = random.Random(n)

@@ -147,6 +147,7 @@ def test_value_is_set_read_explained_and_deleted(meshcache):
     assert ("fill", None) == (gone["tier"], gone["ttl"])
 
 
+@pytest.mark.release
 def test_literals_keep_their_types(meshcache):
     line = ("--literal", "users", "(1, 'x')")
 
@@ -172,7 +173,9 @@ def test_key_of_another_codec_is_read_with_it(meshcache):
     assert "b'\\xff'\n" == meshcache("get", *line).stdout
 
 
-@pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "ending", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.release)]
+)
 def test_node_prints_membership_changes_and_leaves_on_a_signal(
     nodes, cluster, environment, ending
 ):

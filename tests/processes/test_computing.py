@@ -50,6 +50,9 @@ CALLS = {
 }
 
 
+@pytest.mark.release_unless(
+    call=["read on a new connection", "writes", "invalidations"]
+)
 @pytest.mark.skipif(
     not hasattr(native._compiled, "Desk"), reason="Python answers, when it can"
 )
@@ -199,6 +202,7 @@ with meshcache.Node(**place) as one, meshcache.Node(**place) as two:
 """
 
 
+@pytest.mark.release
 def test_a_node_serves_while_allocations_are_traced(tmp_path):
     """With tracemalloc, the compiled server waits for the GIL in each allocation."""
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}

@@ -111,6 +111,7 @@ def test_each_key_is_loaded_once_and_not_again_after_a_restart(start, tmp_path):
         assert {1: KEYS} == Counter(map(len, loaders(tmp_path).values()))
 
 
+@pytest.mark.release
 def test_only_the_load_of_a_killed_process_is_repeated(start, tmp_path):
     # The lease of that key goes from one to the next, and each dies with it.
     first = start([7] * PROCESSES)

@@ -38,6 +38,7 @@ def run(environment, *options):
     )
 
 
+@pytest.mark.release
 def test_demo_passes_its_checks_after_a_kill(environment):
     ended = run(environment, "--nodes", "3", "--seconds", "8", "--json")
 
@@ -58,6 +59,7 @@ def test_demo_passes_its_checks_after_a_kill(environment):
     assert [] == summary["left_behind"]
 
 
+@pytest.mark.release
 def test_demo_replays_a_trace(environment, tmp_path):
     trace = tmp_path / "keys.txt"
     trace.write_text("".join(f"key {n * n % 91}\n" for n in range(1000)))
@@ -84,6 +86,7 @@ def test_demo_without_a_terminal_prints_lines_and_a_verdict(environment):
     assert "\x1b" not in ended.stdout
 
 
+@pytest.mark.release
 def test_interrupted_demo_ends_every_process(environment):
     with subprocess.Popen(
         [sys.executable, LAUNCH, "--nodes", "2", "--seconds", "60"],

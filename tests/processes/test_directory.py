@@ -199,6 +199,7 @@ def test_a_forked_child_outlives_its_parent_and_does_not_keep_it_alive(place, st
     tell(parent)  # the child reads the same pipe, and ends
 
 
+@pytest.mark.release
 def test_processes_that_start_at_once_all_find_each_other(place, start):
     for _ in range(3):
         processes = [start(STARTER, 6) for _ in range(6)]

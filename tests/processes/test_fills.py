@@ -163,6 +163,7 @@ def fleet(standing, four, eventually) -> Any:
 # --- a load that goes well, and one that does not --------------------------------
 
 
+@pytest.mark.release_unless(way=["closure", "aowner"])
 @pytest.mark.parametrize("way", WAYS)
 def test_32_callers_of_a_cold_key_make_one_load(fleet, way):
     f = fleet(way)
@@ -172,6 +173,7 @@ def test_32_callers_of_a_cold_key_make_one_load(fleet, way):
     assert 1 == len(f.loads())
 
 
+@pytest.mark.release_unless(way=["closure"])
 @pytest.mark.parametrize("way", WAYS)
 def test_a_leader_error_reaches_current_waiters_but_not_later_callers(fleet, way):
     f = fleet(way, "raises", 0.6, waits=True)
@@ -187,6 +189,7 @@ def test_a_leader_error_reaches_current_waiters_but_not_later_callers(fleet, way
     assert 2 == len(f.loads())
 
 
+@pytest.mark.release_unless(way=["closure"], place=["thread"])
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(
     ("way", "how"), [("closure", "is stopped"), ("caller", "exits")]
@@ -206,7 +209,11 @@ def test_one_waiter_takes_over_from_an_interrupted_leader(fleet, way, place, how
 
 @pytest.mark.parametrize(
     ("way", "how"),
-    [("owner", "is stopped"), ("aowner", "is stopped"), ("owner", "exits")],
+    [
+        ("owner", "is stopped"),
+        pytest.param("aowner", "is stopped", marks=pytest.mark.release),
+        pytest.param("owner", "exits", marks=pytest.mark.release),
+    ],
 )
 def test_an_interrupted_load_at_the_owner_leaves_no_waiter_blocked(fleet, way, how):
     f = fleet(way, how, 0.6, waits=True)
@@ -223,7 +230,9 @@ def test_an_interrupted_load_at_the_owner_leaves_no_waiter_blocked(fleet, way, h
     assert owner.pid == f.loads()[0].pid
 
 
-@pytest.mark.parametrize("way", ["closure", "owner"])
+@pytest.mark.parametrize(
+    "way", ["closure", pytest.param("owner", marks=pytest.mark.release)]
+)
 def test_a_recursive_load_raises_in_every_caller(fleet, way):
     f = fleet(way, "recurs")
     f.ask()
@@ -247,7 +256,10 @@ def mortal(agents, eventually) -> Any:
     return start
 
 
-@pytest.mark.parametrize(("way", "place"), [("closure", "thread"), ("caller", "task")])
+@pytest.mark.parametrize(
+    ("way", "place"),
+    [("closure", "thread"), pytest.param("caller", "task", marks=pytest.mark.release)],
+)
 def test_one_waiter_takes_over_from_a_killed_leader(mortal, way, place):
     f = mortal(way, "returns", 30)
     leader = f.that_owns(it=False)
@@ -263,7 +275,9 @@ def test_one_waiter_takes_over_from_a_killed_leader(mortal, way, place):
     assert after < f.killed[leader.pid] + f.first
 
 
-@pytest.mark.parametrize("way", ["closure", "owner"])
+@pytest.mark.parametrize(
+    "way", ["closure", pytest.param("owner", marks=pytest.mark.release)]
+)
 def test_killing_the_owner_during_its_load_costs_one_more_load(mortal, way):
     f = mortal(way, "returns", 30)
     owner = f.that_owns(it=True)
@@ -281,6 +295,7 @@ def test_killing_the_owner_during_its_load_costs_one_more_load(mortal, way):
     assert after < f.killed[owner.pid] + f.first
 
 
+@pytest.mark.release
 def test_killing_the_owner_during_a_remote_load_costs_at_most_one_more_load(mortal):
     """None, if another process of its host has lent the lease."""
     f = mortal("closure", "returns", 4)
@@ -309,7 +324,12 @@ def test_killing_the_owner_during_a_remote_load_costs_at_most_one_more_load(mort
 
 
 @pytest.mark.parametrize(
-    ("way", "place"), [("closure", "thread"), ("closure", "task"), ("caller", "task")]
+    ("way", "place"),
+    [
+        ("closure", "thread"),
+        pytest.param("closure", "task", marks=pytest.mark.release),
+        pytest.param("caller", "task", marks=pytest.mark.release),
+    ],
 )
 def test_one_waiter_takes_over_from_a_leader_that_timed_out(fleet, way, place):
     f = fleet(way, "returns", 1.5)
@@ -344,7 +364,9 @@ def test_a_task_that_takes_over_a_load_is_cancelled_at_its_own_timeout(fleet):
     assert second.ended <= third.began + CLOCK
 
 
-@pytest.mark.parametrize("way", ["closure", "owner"])
+@pytest.mark.parametrize(
+    "way", ["closure", pytest.param("owner", marks=pytest.mark.release)]
+)
 def test_a_waiter_with_a_shorter_timeout_times_out_and_others_are_served(fleet, way):
     f = fleet(way, "returns", waits=True)
     f.lead(f.members[0], "task")
@@ -361,7 +383,9 @@ def test_a_waiter_with_a_shorter_timeout_times_out_and_others_are_served(fleet, 
     assert 1 == len(f.loads())
 
 
-@pytest.mark.parametrize("way", ["closure", "owner"])
+@pytest.mark.parametrize(
+    "way", ["closure", pytest.param("owner", marks=pytest.mark.release)]
+)
 def test_no_caller_waits_longer_than_its_load_timeout(fleet, way):
     f = fleet(way, "returns", 2.5)
     f.ask(timeout=0.5)
@@ -382,7 +406,9 @@ def test_no_caller_waits_longer_than_its_load_timeout(fleet, way):
 # --- those who stop waiting ------------------------------------------------------
 
 
-@pytest.mark.parametrize("way", ["caller", "aowner"])
+@pytest.mark.parametrize(
+    "way", ["caller", pytest.param("aowner", marks=pytest.mark.release)]
+)
 def test_cancelling_waiters_does_not_affect_other_callers(fleet, way):
     f = fleet(way, "returns", 2.5)
     f.lead(f.members[0], "thread")
@@ -396,7 +422,10 @@ def test_cancelling_waiters_does_not_affect_other_callers(fleet, way):
     assert 1 == len(f.loads())
 
 
-@pytest.mark.parametrize(("way", "kept"), [("closure", True), ("caller", False)])
+@pytest.mark.parametrize(
+    ("way", "kept"),
+    [("closure", True), pytest.param("caller", False, marks=pytest.mark.release)],
+)
 def test_a_waiter_takes_over_when_the_loop_of_the_leader_closes(fleet, way, kept):
     f = fleet(way, "returns", 30)
     f.members[0].ask("strand", f.flight, LEASE, kept=kept)

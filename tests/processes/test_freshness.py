@@ -53,6 +53,7 @@ def test_a_tag_invalidation_applies_in_every_process_when_the_call_returns(
             assert dict.fromkeys(KEYS[20:], turn) == found(agent)
 
 
+@pytest.mark.release_unless(three=[True])
 def test_a_value_written_by_any_process_after_an_invalidation_is_kept(three):
     for turn in range(20):
         three[turn % 3].ask("do", "set_many", dict.fromkeys(KEYS, turn), tags=["red"])

@@ -74,7 +74,10 @@ def three(agents, rarely) -> Iterator[list[tuple]]:
     "lie",
     [
         {"state": State.DEAD, "incarnation": 2**32 - 1},
-        {"epoch": 2**64 - 1, "incarnation": 2**32 - 1, "address": NOWHERE},
+        pytest.param(
+            {"epoch": 2**64 - 1, "incarnation": 2**32 - 1, "address": NOWHERE},
+            marks=pytest.mark.release,
+        ),
     ],
     ids=["dead", "replaced"],
 )

@@ -91,6 +91,7 @@ def test_a_process_that_holds_the_gil_keeps_its_links(eight):
     assert [0] == counted(eight, "deaths")
 
 
+@pytest.mark.release
 def test_a_leave_is_accepted_at_once_under_load(agents, rarely):
     cluster = agents.start(8, **rarely)
     agents.watch(cluster)
@@ -156,6 +157,7 @@ def test_a_restart_at_a_fixed_address_is_a_new_member_at_once(
     assert victim_id != successor_id
 
 
+@pytest.mark.release
 def test_messages_queued_for_a_paused_process_neither_revive_nor_accuse(agents):
     cluster = agents.start(6)
     agents.watch(cluster)
@@ -194,6 +196,7 @@ def test_idle_links_are_closed_and_reopened_on_demand(agents, eventually):
 # --- a crowd, which is started for these alone, and last ---------------------------
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("cluster", "children"), [("eight", "standing"), ("many", "crowd")]
 )

@@ -20,6 +20,7 @@ TIMEOUT = 3.0
 """Seconds of a time-out that has to be waited for."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fill",
     [
@@ -51,6 +52,7 @@ def test_processes_with_a_cluster_name_agree_without_repeated_joins(agents, rare
     agents.agree(spawned)
 
 
+@pytest.mark.release
 def test_processes_with_one_seed_agree_and_contact_it_once(agents, rarely):
     (first,) = agents.spawn()
     seed = first.ask("start", directory=False, **rarely)["address"]
@@ -153,6 +155,7 @@ def test_a_graceful_stop_is_seen_as_a_leave(agents, rarely):
     assert "LEFT" == cluster[0].ask("about")["states"][gone]
 
 
+@pytest.mark.release
 def test_connections_to_members_that_have_left_are_closed(agents, eventually):
     (stays,) = agents.start(1)
     # One more is there for good as soon as others read here: it wakes who tells them.

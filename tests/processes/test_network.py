@@ -68,6 +68,7 @@ def id_of(agent):
     return agent.ask("about")["node_id"]
 
 
+@pytest.mark.release
 def test_all_members_detect_a_silent_host_and_suspect_no_other(hosts, agents):
     network, cluster = hosts(8)
     *rest, victim = cluster
@@ -83,6 +84,7 @@ def test_all_members_detect_a_silent_host_and_suspect_no_other(hosts, agents):
     assert {victim_id} == {change["of"] for change in agents.changes(rest, "SUSPECT")}
 
 
+@pytest.mark.release
 def test_an_outage_shorter_than_a_suspicion_kills_no_member(hosts, agents):
     network, cluster = hosts(8)
     network.unplug([8])
@@ -93,6 +95,7 @@ def test_an_outage_shorter_than_a_suspicion_kills_no_member(hosts, agents):
     assert [] == agents.changes(cluster, "DEAD")
 
 
+@pytest.mark.release
 @pytest.mark.timeout(SPLIT + 120)
 def test_a_split_heals_at_once_and_without_a_restart(hosts, agents):
     network, cluster = hosts(8, **AT_ONCE)
@@ -189,6 +192,7 @@ def trials(standing, proxies, free_port):
         return {case: pool.submit(one, *case) for case in cases}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_one_way_loss_kills_no_member_and_heals(trials, way):
     trial = trials["loss", way].result()
@@ -198,6 +202,7 @@ def test_one_way_loss_kills_no_member_and_heals(trials, way):
     assert set() == trial.dead
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_one_way_delay_beyond_the_probe_interval_heals(trials, way):
     trial = trials["delay", way].result()
@@ -207,6 +212,7 @@ def test_one_way_delay_beyond_the_probe_interval_heals(trials, way):
     assert not {by for by, _ in trial.dead} - {"it"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_a_one_way_outage_heals(trials, way):
     trial = trials["silence", way].result()

@@ -79,6 +79,8 @@ def assert_logged(cache, key, operation, cause, member):
     assert 0.1 <= newest["seconds"] < 10
 
 
+@pytest.mark.release_unless(do=["sync"], method=["get"])
+@pytest.mark.release_unless(do=["async"], method=["incr"])
 @pytest.mark.parametrize(
     ("method", "operation"),
     [("get", "read"), ("incr", "incr"), ("get_many", "read"), ("get_or_load", "load")],
@@ -94,6 +96,7 @@ def test_a_wait_for_the_owner_is_logged(hosts, name, do, method, operation):
     assert_logged(cache, key, operation, "owner", slow)
 
 
+@pytest.mark.release_unless(do=["sync"])
 def test_an_invalidation_names_the_host_that_it_waited_for(hosts, name, do):
     node, others = hosts
     cache, (_, slow) = node.cache(name), others
@@ -103,6 +106,7 @@ def test_an_invalidation_names_the_host_that_it_waited_for(hosts, name, do):
     assert_logged(cache, None, "invalidate", "owner", slow)
 
 
+@pytest.mark.release_unless(do=["sync"])
 def test_a_wait_for_a_reader_is_logged(hosts, do):
     node, others = hosts
     cache, (_, reader) = node.cache("agents"), others
@@ -116,6 +120,7 @@ def test_a_wait_for_a_reader_is_logged(hosts, do):
     assert_logged(cache, key, "set", "reader", reader)
 
 
+@pytest.mark.release_unless(do=["sync"])
 def test_a_wait_for_a_backup_is_logged(hosts, name, do):
     node, others = hosts
     cache = node.cache(name)
@@ -128,6 +133,7 @@ def test_a_wait_for_a_backup_is_logged(hosts, name, do):
     assert_logged(cache, key, "delete", "backup", backup)
 
 
+@pytest.mark.release_unless(do=["sync"])
 def test_a_wait_for_a_handover_is_logged(pair, name, do):
     cache, owner = pair[0].cache(name), pair[1]
     key = find_key(cache, owner.me)
@@ -141,6 +147,7 @@ def test_a_wait_for_a_handover_is_logged(pair, name, do):
     assert_logged(cache, key, "set", "handover", owner.me)
 
 
+@pytest.mark.release_unless(spot=["alone"], do=["sync"])
 def test_a_wait_for_a_load_is_logged_but_not_the_load_itself(spot, do):
     cache, started = spot.cache(), threading.Event()
     key = find_key(cache, spot.owner.me)
@@ -175,6 +182,7 @@ def test_a_blocked_event_loop_is_not_blamed_on_the_owner(hosts, name):
     assert_logged(cache, key, "set", "local", node.me)
 
 
+@pytest.mark.release_unless(do=["sync"])
 def test_a_wait_until_this_host_has_caught_up_is_logged(make_node, name, do):
     node = make_node(directory=False)
     cache = node.cache(name)
@@ -288,6 +296,7 @@ def test_the_log_and_the_commands_name_a_host_that_stays_silent(
     assert owner.address in runner.invoke(main, ["status", "--slow"]).stdout
 
 
+@pytest.mark.release
 def test_the_warning_about_a_host_that_has_left_names_no_host(caplog):
     CallLog().add_slow(SlowCall(2.0, "read", "pages", None, "owner", None, None))
 

@@ -19,6 +19,7 @@ def test_killing_a_process_loses_no_value_and_leaves_no_lock_held():
     assert found["segments emptied"] <= 40
 
 
+@pytest.mark.release
 def test_no_process_waits_long_for_a_paused_one():
     # Each of them stands still until all others have done so much.
     found = turmoil(stops=12, meanwhile=200)

@@ -81,7 +81,9 @@ def test_login_shell_and_read_only_container_share_the_store_of_a_service(
     expect_invalidated(service)
 
 
-@pytest.mark.parametrize("first", ["previous", "checkout"])
+@pytest.mark.parametrize(
+    "first", [pytest.param("previous", marks=pytest.mark.release), "checkout"]
+)
 def test_previous_release_is_found_in_its_session_directory(
     start, tmp_path, pytestconfig, first
 ):
@@ -130,6 +132,7 @@ def test_expiry_clock_counts_the_time_that_the_machine_slept(slept):
     assert 7000 < after - clock.monotonic() <= 7200
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("commit", [RELEASE_0_1, RELEASE_0_4])
 def test_migration_keeps_the_ttls_on_a_machine_that_has_slept(
     start, slept, tmp_path, pytestconfig, commit

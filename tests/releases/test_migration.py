@@ -34,6 +34,7 @@ def list_old_stores(tmp_path):
     return [path for n in RELEASED_LAYOUTS for path in tmp_path.glob(f"host/*/*.{n}")]
 
 
+@pytest.mark.release_unless(earlier=[test_upgrade.PREVIOUS], native=["yes"])
 @pytest.mark.parametrize("native", ["yes", "no"])
 def test_a_full_store_keeps_every_entry_and_has_exact_tags(
     start, earlier, native, tmp_path
@@ -80,8 +81,10 @@ def test_a_resized_store_keeps_its_entries_counters_and_locks(start, old_layout)
 @pytest.mark.parametrize(
     ("earlier", "module"),
     [
-        (test_upgrade.RELEASE_0_2, "outbox"),
-        (test_upgrade.RELEASE_0_4, "invalidation"),
+        pytest.param(test_upgrade.RELEASE_0_2, "outbox", marks=pytest.mark.release),
+        pytest.param(
+            test_upgrade.RELEASE_0_4, "invalidation", marks=pytest.mark.release
+        ),
         (test_upgrade.PREVIOUS, "invalidation"),
     ],
     indirect=["earlier"],
@@ -108,7 +111,11 @@ def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
 
 @pytest.mark.parametrize(
     "earlier",
-    [test_upgrade.RELEASE_0_1, test_upgrade.RELEASE_0_2, test_upgrade.RELEASE_0_4],
+    [
+        pytest.param(test_upgrade.RELEASE_0_1, marks=pytest.mark.release),
+        pytest.param(test_upgrade.RELEASE_0_2, marks=pytest.mark.release),
+        test_upgrade.RELEASE_0_4,
+    ],
     indirect=True,
 )
 def test_a_damaged_store_is_replaced_by_an_empty_one(start, earlier, tmp_path):

@@ -167,7 +167,12 @@ def expect_invalidated(application: Application) -> None:
 
 
 @pytest.mark.parametrize(
-    ("own_host", "native"), [(False, "yes"), (True, "yes"), (True, "no")]
+    ("own_host", "native"),
+    [
+        pytest.param(False, "yes", marks=pytest.mark.release),
+        (True, "yes"),
+        pytest.param(True, "no", marks=pytest.mark.release),
+    ],
 )
 def test_reads_and_invalidations_cross_both_ways(start, previous, own_host, native):
     # The long near_ttl keeps expiry from hiding a lost invalidation.
@@ -196,7 +201,14 @@ def test_reads_and_invalidations_cross_both_ways(start, previous, own_host, nati
         assert 0 == application("sum(node.stats()['garbage'].values())")
 
 
-@pytest.mark.parametrize(("own_host", "replicas"), [(False, 0), (True, 0), (True, 1)])
+@pytest.mark.parametrize(
+    ("own_host", "replicas"),
+    [
+        pytest.param(False, 0, marks=pytest.mark.release),
+        pytest.param(True, 0, marks=pytest.mark.release),
+        (True, 1),
+    ],
+)
 def test_a_rolling_upgrade_and_rollback_keep_the_entries(
     start, previous, own_host, replicas
 ):
@@ -221,7 +233,9 @@ def test_a_rolling_upgrade_and_rollback_keep_the_entries(
         change(running[-1])
 
 
-@pytest.mark.parametrize("native", ["yes", "no"])
+@pytest.mark.parametrize(
+    "native", ["yes", pytest.param("no", marks=pytest.mark.release)]
+)
 def test_a_lingering_store_opens_with_its_entries_ttls_and_tags(start, earlier, native):
     old = start(earlier)
     populate(old)
@@ -242,7 +256,12 @@ def test_a_lingering_store_opens_with_its_entries_ttls_and_tags(start, earlier, 
 
 @pytest.mark.parametrize(
     ("earlier", "overlap"),
-    [(RELEASE_0_1, False), (RELEASE_0_4, False), (PREVIOUS, False), (PREVIOUS, True)],
+    [
+        pytest.param(RELEASE_0_1, False, marks=pytest.mark.release),
+        pytest.param(RELEASE_0_4, False, marks=pytest.mark.release),
+        pytest.param(PREVIOUS, False, marks=pytest.mark.release),
+        (PREVIOUS, True),
+    ],
     indirect=["earlier"],
 )
 @pytest.mark.parametrize("direction", [1, -1], ids=["back", "forward again"])
@@ -265,6 +284,7 @@ def test_switching_releases_never_revives_a_value(start, earlier, direction, ove
         assert "old" not in after(f"read({name!r})")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
@@ -282,10 +302,15 @@ def test_a_peer_that_is_too_old_is_named_in_the_log(
     until(lambda: reason in new.log.read_text(), 30)
 
 
-@pytest.mark.parametrize("own_host", [False, True])
+@pytest.mark.parametrize(
+    "own_host", [pytest.param(False, marks=pytest.mark.release), True]
+)
 @pytest.mark.parametrize(
     ("commit", "advice"),
-    [(RELEASE_0_1, "runs meshcache 0.1,"), (RELEASE_0_5, "runs meshcache 0.5,")],
+    [
+        pytest.param(RELEASE_0_1, "runs meshcache 0.1,", marks=pytest.mark.release),
+        (RELEASE_0_5, "runs meshcache 0.5,"),
+    ],
 )
 def test_an_outdated_member_is_refused_with_advice(  # noqa: PLR0917
     start, pytestconfig, until, own_host, commit, advice

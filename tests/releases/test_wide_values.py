@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.releases import test_upgrade
 from tests.releases.test_upgrade import CHECKOUT, settle
 
@@ -27,6 +29,7 @@ def invalidate(application):
     application("[each.invalidate_tags('t999') for each in caches.values()]")
 
 
+@pytest.mark.release
 def test_wide_entries_survive_a_handover_and_a_lost_host(start, previous):
     options = {"own_host": True, "replicas": 1}
     first, second = start(CHECKOUT, **options), start(previous, **options)

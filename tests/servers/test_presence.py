@@ -88,17 +88,9 @@ PRELOADING = {"gunicorn-preload", "gunicorn-preload-gevent", "rq-pool"}
 PRELOADING |= {"celery", "fastapi-run-workers"}
 """A master that reads during the import is a member too. uWSGI's leaves again."""
 
-COMMON_READING = {"uwsgi"}
-RARE = {"gunicorn-preload-gevent", "gunicorn-asgi", "fastapi-run-workers", "rq-pool"}
-RARE |= {"litestar-run", "uvicorn-script", "waitress-script", "unknown", "uwsgi-pure"}
+COMMON_SERVERS = "gunicorn", "uvicorn", "uwsgi", "celery"
 ROWS = [
-    pytest.param(
-        (name, reads),
-        id=f"{name}-reading" if reads else name,
-        marks=[]
-        if (name in COMMON_READING if reads else name not in RARE)
-        else [pytest.mark.release],
-    )
+    pytest.param((name, reads), id=f"{name}-reading" if reads else name)
     for name in SERVERS
     for reads in (False, True)
 ]
@@ -169,6 +161,7 @@ def count_by_job(shop, name, until) -> int:
     return int((shop.at / "count").read_text())
 
 
+@pytest.mark.release_unless(row=[(name, False) for name in COMMON_SERVERS])
 @pytest.mark.parametrize("row", ROWS)
 def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
     name, reads = row
@@ -375,6 +368,7 @@ UNKNOWN_RELEASES = {
 }
 
 
+@pytest.mark.release_unless(server=["uvicorn"])
 @pytest.mark.parametrize("server", UNKNOWN_RELEASES)
 def test_server_without_the_expected_internals_is_named(shop, server):
     start = "import meshcache, os; meshcache.start(); os._exit(0)"

@@ -67,8 +67,6 @@ WAYS = {
     "uvicorn-reload": Way(UVICORN + "--reload fastapi_app:app", edit),
     "uwsgi": Way(UWSGI + "--module flask_app:app"),
 }
-COMMON_WAYS = {"gunicorn", "gunicorn-preload", "uwsgi"}
-"""Every change is tested with these, and a release with all."""
 
 
 def check(
@@ -115,19 +113,15 @@ def replace_workers(
     clients.until(lambda: server.descriptors() <= had)  # Once the old are reaped.
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        name if name in COMMON_WAYS else pytest.param(name, marks=pytest.mark.release)
-        for name in WAYS
-    ],
-)
+@pytest.mark.release_unless(name=["gunicorn-preload"])
+@pytest.mark.parametrize("name", WAYS)
 def test_replacing_web_workers_keeps_the_cache(shop, web, visitors, name):
     way = WAYS[name]
     command = shlex.split(way.command.format(port=shop.port))
     check(shop, command, visitors(lambda: web(shop.port)), way.reload)
 
 
+@pytest.mark.release
 def test_replacing_celery_children_keeps_the_cache(shop, tasks, visitors):
     redis = f"redis://127.0.0.1:{shop.port}"
     shop.start(["redis-server", "--port", str(shop.port), "--save", ""])
@@ -137,6 +131,7 @@ def test_replacing_celery_children_keeps_the_cache(shop, tasks, visitors):
     check(shop, command.split(), visitors(lambda: tasks(redis)), lambda _: None)
 
 
+@pytest.mark.release
 def test_xdist_suite_passes_with_one_event_loop_per_test(shop):
     """It shares the cache like any other program, as it does not ask for isolation."""
     command = "pytest --numprocesses 4 --override-ini python_files=suite.py suite.py"

@@ -175,6 +175,7 @@ def operate(site: Site) -> None:
         client.result()
 
 
+@pytest.mark.release
 def test_nobody_is_logged_out_and_no_request_fails(shop, free_port, until):
     pytest.importorskip("django")
     shop.start(f"redis-server --bind 127.0.0.1 --port {shop.port}".split())

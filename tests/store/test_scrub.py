@@ -132,6 +132,7 @@ def test_a_reader_that_is_paused_for_two_epochs_reads_again(place, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("place", ["pure"], indirect=True)
 def test_a_kill_at_any_line_of_a_scrub_or_new_epoch_loses_no_invalidation(place):
     store, tags = place.store, place.store.shared.tags

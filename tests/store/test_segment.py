@@ -459,6 +459,7 @@ def test_the_log_has_the_last_write_or_delete_of_each_key(bench):
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(make=["compiled"])
 @slow_in_python
 def test_reading_an_overwritten_log_reports_the_loss(bench):
     follower = Follower(bench)
@@ -676,6 +677,7 @@ def test_a_writer_killed_at_any_line_leaves_a_consistent_segment(others):
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(seed=[0])
 @pytest.mark.parametrize("seed", range(1000 if os.environ.get("TESTS_LONG") else 10))
 @slow_in_python
 def test_corrupt_words_cause_no_error_and_no_wrong_value(make, seed):
@@ -720,6 +722,8 @@ def test_a_merge_keeps_the_greater_version_in_either_order(bench):
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(how=["deleted", "expired"])
+@pytest.mark.release_unless(make=["compiled"])
 @pytest.mark.parametrize("how", ["deleted", "expired", "evicted"])
 @slow_in_python
 def test_a_merge_does_not_restore_a_deleted_key(bench, how):

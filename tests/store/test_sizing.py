@@ -66,6 +66,8 @@ def test_the_index_keeps_its_size_while_nothing_is_evicted(make):
     assert bench.layout.sets == count_sets(bench)
 
 
+@pytest.mark.release_unless(large=[400])
+@pytest.mark.release_unless(make=["compiled"])
 @pytest.mark.parametrize("large", [400, 407, 414, 421, 428, 435])
 @slow_in_python
 def test_small_entries_fit_into_a_store_that_was_full_of_large_ones(make, large):
@@ -129,6 +131,7 @@ def test_a_write_moves_a_bounded_number_of_sets_and_entries(make):
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
+@pytest.mark.release_unless(make=["compiled"], seed=[0])
 def test_changing_sizes_agree_with_a_dictionary_and_in_both_implementations(make, seed):
     rng, bench, twin = random.Random(seed), make(SIZE), Bench("pure", SIZE)
     model, sizes = {}, set()
@@ -280,6 +283,7 @@ def test_a_kill_at_any_line_of_a_move_loses_and_duplicates_nothing(kind, change)
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("large", [400, 414, 428])
 def test_a_kill_at_any_line_of_vacating_the_ring_keeps_the_segment(large):
     bench = Bench("pure", SIZE)
@@ -326,6 +330,7 @@ def test_a_reader_finds_a_key_that_moves_during_the_lookup(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(garbage=[8])
 @pytest.mark.parametrize("word", ["USED_SETS", "INDEX_END", "TICK", "TICK_BYTES"])
 @pytest.mark.parametrize("garbage", [0, 8, 700, 2**63 + 1, 2**64 - 1])
 @slow_in_python
@@ -360,6 +365,7 @@ assert min(sizes) * 4 <= max(sizes[1:])
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(kind=["compiled"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_another_process_reads_current_values_while_the_index_changes(
     kind, tmp_path, monkeypatch

@@ -20,6 +20,7 @@ from meshcache.testing.__main__ import main
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_the_cluster_converges_after_faults_without_breaking_invariants():
     seen: Counter[str] = Counter()
     for seed in range(60):
@@ -37,6 +38,7 @@ def test_the_cluster_converges_after_faults_without_breaking_invariants():
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_larger_cluster_converges_after_faults():
     for seed in range(3):
         assert run(seed, nodes=40).settled_in < 40.0

@@ -91,7 +91,10 @@ def test_joining_succeeds_when_a_third_of_all_messages_are_lost():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "low", "high"), [(5, 5.0, 6.8), (10, 5.2, 6.6)])
+@pytest.mark.parametrize(
+    ("nodes", "low", "high"),
+    [(5, 5.0, 6.8), pytest.param(10, 5.2, 6.6, marks=pytest.mark.release)],
+)
 def test_a_silent_crash_is_detected_as_fast_as_the_model_predicts(nodes, low, high):
     took = []
     for seed in range(30):
@@ -107,6 +110,7 @@ def test_a_silent_crash_is_detected_as_fast_as_the_model_predicts(nodes, low, hi
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("nodes", [8, 24, 64])
 def test_detection_of_a_silent_host_is_as_fast_in_a_large_cluster(nodes):
     # A heartbeat and its time-out, a brief probe, the suspicion, two rounds of gossip.
@@ -155,6 +159,7 @@ def deaths(simulator: Simulator) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(nodes=[8], pause=[0.3])
 @pytest.mark.parametrize("pause", [0.3, 1.0, 2.0, 3.0, 4.0])
 @pytest.mark.parametrize("nodes", [8, 24])
 def test_a_paused_member_is_not_declared_dead(nodes, pause):
@@ -176,6 +181,7 @@ def cut_off(simulator: Simulator, index: int, seconds: float) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_busy_member_gets_more_time_than_a_disconnected_one():
     busy = gone = 0
     for seed in range(5):
@@ -201,6 +207,7 @@ def dead_to_others(simulator: Simulator, index: int) -> set[NodeId]:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_earlier_silence_does_not_count_against_a_recovered_member():
     for seed in range(5):
         simulator = cluster(24, seed)
@@ -214,6 +221,7 @@ def test_earlier_silence_does_not_count_against_a_recovered_member():
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("nodes", [24, 80])
 def test_an_isolated_node_takes_twice_as_long_to_declare_the_rest_dead(nodes):
     few, many = range(4), range(4, nodes)
@@ -241,7 +249,7 @@ def given_up(simulator: Simulator, some: range, others: range) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [8, 24])
+@pytest.mark.parametrize("nodes", [8, pytest.param(24, marks=pytest.mark.release)])
 def test_a_three_second_outage_kills_no_member(nodes):
     for seed in range(5):
         simulator = cluster(nodes, seed)
@@ -322,7 +330,7 @@ def test_a_partition_heals_after_dead_members_have_expired():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cut", [8.0, 30.0])
+@pytest.mark.parametrize("cut", [8.0, pytest.param(30.0, marks=pytest.mark.release)])
 def test_a_reconnected_node_does_not_kill_reachable_members(cut):
     """It took everybody for dead, and says so to all when it is back."""
     for seed in range(6):
@@ -547,6 +555,8 @@ def test_a_blocked_member_receives_nothing_but_its_timers_run():
 
 
 @pytest.mark.slow
+@pytest.mark.release_unless(length=[10.0], one_way=[True])
+@pytest.mark.release_unless(length=[60.0], one_way=[False])
 @pytest.mark.parametrize("one_way", [True, False])
 @pytest.mark.parametrize("length", [1.0, 10.0, 60.0, 1000.0])
 def test_partitions_of_any_length_merge(length, one_way):

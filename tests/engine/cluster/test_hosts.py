@@ -127,7 +127,7 @@ def test_a_clock_that_is_set_back_drops_no_write_and_no_clear(world, skew, write
         assert {value} == {mesh.do(i, mesh.read, key) for key in keys for i in (0, 1)}
 
 
-@pytest.mark.parametrize("years", [-50, 50])
+@pytest.mark.parametrize("years", [-50, pytest.param(50, marks=pytest.mark.release)])
 def test_a_host_with_a_wrong_date_takes_and_returns_its_share(world, years):
     mesh = world(skew={"host-1": years * 365 * 86_400.0})
     mesh.start(1, hosts=1)
@@ -269,6 +269,7 @@ def test_waiters_continue_when_the_owner_is_killed(world):
     assert 1 == mesh.loads[key]
 
 
+@pytest.mark.release_unless(late=[0.0])
 @pytest.mark.parametrize("late", [0.0, 0.4, 0.8, 1.1, 1.6, 2.5])
 def test_a_load_waits_at_most_one_timeout_for_a_dead_owner(world, late):
     mesh = world()

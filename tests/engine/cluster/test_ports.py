@@ -52,6 +52,7 @@ def test_a_host_that_joins_with_a_closed_data_port_gets_no_key(world, hosts, rep
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
+@pytest.mark.release
 def test_no_host_withdraws_if_all_data_ports_are_closed(world):
     mesh = start(world)
     mesh.closed_ports.update(mesh.places)

@@ -9,7 +9,7 @@ from meshcache.wire.messages import Gossip, PushPull
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("revision", [0, 4])
+@pytest.mark.parametrize("revision", [0, pytest.param(4, marks=pytest.mark.release)])
 def test_an_outdated_node_is_refused_and_reported_once(world, revision):
     mesh, reports = world(), []
     mesh.start(1, hosts=1)
@@ -24,7 +24,7 @@ def test_an_outdated_node_is_refused_and_reported_once(world, revision):
     assert refused == [Outdated(old.address, revision)]
 
 
-@pytest.mark.parametrize("revision", [0, 4])
+@pytest.mark.parametrize("revision", [0, pytest.param(4, marks=pytest.mark.release)])
 def test_an_outdated_node_is_not_learned_through_gossip(world, revision):
     mesh = world()
     mesh.start(2, hosts=2)

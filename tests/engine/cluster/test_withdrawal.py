@@ -51,7 +51,7 @@ def await_return(mesh, within):
     return seconds
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_host_that_stutters_hands_everything_over_and_stays_a_client(world, replicas):
     mesh = fill(start(world, replicas=replicas))
     mesh.add_worker(SICK)
@@ -67,7 +67,7 @@ def test_a_host_that_stutters_hands_everything_over_and_stays_a_client(world, re
     assert "stopped answering twice" in sentence
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_host_that_has_withdrawn_delays_no_call(world, replicas):
     mesh = fill(start(world, replicas=replicas))
     stutter(mesh, 2)
@@ -114,6 +114,7 @@ def test_a_redirect_to_a_host_that_has_handed_over_since_does_not_last(world):
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
+@pytest.mark.release
 def test_a_host_returns_when_it_is_well_and_later_after_a_relapse(world):
     mesh = fill(start(world))
     stutter(mesh, 2)
@@ -190,6 +191,7 @@ def test_a_new_worker_does_not_end_the_absence(world):
     assert (0, 0) == (worker.machine.me.weight, mesh.held(SICK))
 
 
+@pytest.mark.release
 def test_a_host_returns_early_if_only_one_other_is_left(world):
     mesh = fill(start(world, replicas=1))
     stutter(mesh, 2)
@@ -201,6 +203,7 @@ def test_a_host_returns_early_if_only_one_other_is_left(world):
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay", [0.0, 2.0, 3.5, 4.5])
 def test_a_host_returns_if_one_other_dies_and_the_last_shuts_down(world, delay):
     mesh = fill(start(world, replicas=1))

@@ -21,7 +21,10 @@ def load_all(mesh, value):
         call(mesh, "host-1", "aget_or_load", key, load, tags=["tag"])
 
 
-@pytest.mark.parametrize("invalidation", [("ainvalidate_tags", "tag"), ("aclear",)])
+@pytest.mark.parametrize(
+    "invalidation",
+    [("ainvalidate_tags", "tag"), pytest.param(("aclear",), marks=pytest.mark.release)],
+)
 def test_no_host_stores_a_load_between_the_rounds(world, monkeypatch, invalidation):
     mesh, held = start(world), []
     start_second_round = BroadcastCall._start_second_round

@@ -81,7 +81,14 @@ def hosts(world):
     return Hosts(world)
 
 
-@pytest.mark.parametrize("writer", [OWNER, READER, WRITER])
+@pytest.mark.parametrize(
+    "writer",
+    [
+        OWNER,
+        pytest.param(READER, marks=pytest.mark.release),
+        pytest.param(WRITER, marks=pytest.mark.release),
+    ],
+)
 def test_every_kind_of_write_invalidates_copies_before_it_returns(hosts, writer):
     for name, describe in WRITES.items():
         hosts.copy(tags=["tag"] * (name == "invalidate_tags"))
@@ -258,7 +265,9 @@ def test_a_backup_does_not_undo_a_confirmed_write_of_the_reader(world):
     assert found == {hosts.key: 2, hosts.others[0]: 1}
 
 
-@pytest.mark.parametrize("has_guard", [True, False])
+@pytest.mark.parametrize(
+    "has_guard", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_a_host_that_was_declared_dead_reads_no_old_value_when_it_wakes(
     world, monkeypatch, has_guard
 ):
@@ -286,6 +295,7 @@ def test_a_short_pause_costs_no_hit(hosts):
     assert hosts.call(OWNER, "aget", hosts.key) == 1
 
 
+@pytest.mark.release_unless(seed=[0])
 @pytest.mark.parametrize("seed", range(3))
 def test_no_read_is_old_while_hosts_join_and_leave_and_a_reader_pauses(world, seed):
     mesh, rng, confirmed, writing = world(seed), random.Random(seed), {}, set()
@@ -388,7 +398,9 @@ def test_a_key_has_copies_only_while_it_is_read_more_often_than_it_changes(world
     assert (20, 0) == count_requests(mesh, rounds=20, reads=1)
 
 
-@pytest.mark.parametrize("was_always_slow", [False, True])
+@pytest.mark.parametrize(
+    "was_always_slow", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_slow_reader_loses_its_copies_until_it_recovers(
     world, monkeypatch, was_always_slow
 ):

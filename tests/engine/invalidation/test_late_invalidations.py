@@ -58,8 +58,10 @@ def test_a_late_tag_covers_values_derived_while_it_was_pending(world, monkeypatc
     assert count_old(mesh, 0, "other") == len(KEYS)
 
 
-@pytest.mark.parametrize("seconds", [0.0, CLOSURE_SECONDS + 1])
-@pytest.mark.parametrize("loader", [0, 2])
+@pytest.mark.parametrize(
+    "seconds", [0.0, pytest.param(CLOSURE_SECONDS + 1, marks=pytest.mark.release)]
+)
+@pytest.mark.parametrize("loader", [0, pytest.param(2, marks=pytest.mark.release)])
 def test_no_load_is_stored_while_a_late_tag_reaches_the_hosts_one_by_one(
     world, monkeypatch, loader, seconds
 ):
@@ -200,7 +202,9 @@ def store_on_leaver(mesh):
     return name, cache
 
 
-@pytest.mark.parametrize("is_replicated", [True, False])
+@pytest.mark.parametrize(
+    "is_replicated", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_a_queued_delete_still_hides_its_key_after_that_has_moved_here(
     world, monkeypatch, is_replicated
 ):

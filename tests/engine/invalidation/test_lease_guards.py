@@ -29,7 +29,10 @@ def test_a_renewal_that_starts_over_ends_the_earlier_copies(world):
     assert not mesh.do(1, has_copy)
 
 
-@pytest.mark.parametrize(("records", "is_kept"), [(b"", True), (b"cut", False)])
+@pytest.mark.parametrize(
+    ("records", "is_kept"),
+    [(b"", True), pytest.param(b"cut", False, marks=pytest.mark.release)],
+)
 def test_a_copy_needs_a_whole_renewal_and_ends_with_it(world, records, is_kept):
     mesh = start(world)
     key, store = mesh.key_on("host-0"), mesh.places["host-1"].store

@@ -107,6 +107,7 @@ def cut_off(mesh):
     return lambda: call(mesh, "host-2", "aset", "alone", "value")
 
 
+@pytest.mark.release_unless(absence=[pause], replicas=[0], kind=["tag"])
 @every_kind
 @pytest.mark.parametrize(
     ("absence", "replicas"),
@@ -126,6 +127,7 @@ def test_a_returning_host_keeps_what_was_stored_after_an_invalidation_that_it_mi
     check_renewed(mesh)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "absence"), [("clear", pause), ("pattern", withdraw), ("tag", cut_off)]
 )
@@ -156,6 +158,7 @@ def test_no_partition_moves_before_a_slow_backlog_has_been_applied(
     check_renewed(mesh)
 
 
+@pytest.mark.release_unless(kind=["tag"])
 @every_kind
 def test_a_new_host_keeps_what_was_stored_after_an_invalidation_during_its_start(
     world, kind
@@ -171,6 +174,7 @@ def test_a_new_host_keeps_what_was_stored_after_an_invalidation_during_its_start
     check_renewed(mesh)
 
 
+@pytest.mark.release_unless(kind=["tag"])
 @every_kind
 def test_what_a_host_stored_while_it_missed_an_invalidation_is_gone_when_it_returns(
     world, kind
@@ -207,7 +211,10 @@ def test_a_host_that_is_serving_does_not_leave_a_missed_invalidation_to_a_purge(
     assert not any(count_holders(mesh, key) for key in KEYS)
 
 
-@pytest.mark.parametrize(("kind", "absence"), [("tag", pause), ("clear", restart)])
+@pytest.mark.parametrize(
+    ("kind", "absence"),
+    [("tag", pause), pytest.param("clear", restart, marks=pytest.mark.release)],
+)
 def test_a_returning_host_drops_old_entries_although_its_clock_is_ahead(
     world, kind, absence
 ):
@@ -222,8 +229,13 @@ def test_a_returning_host_drops_old_entries_although_its_clock_is_ahead(
     assert {} == call(mesh, "host-2", "aget_many", DROPPED)
 
 
-@pytest.mark.parametrize(("kind", "ahead"), [("tag", "host-0"), ("clear", "host-1")])
-@pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.parametrize(
+    ("kind", "ahead"),
+    [("tag", "host-0"), pytest.param("clear", "host-1", marks=pytest.mark.release)],
+)
+@pytest.mark.parametrize(
+    "is_direct", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_a_backup_whose_clock_is_ahead_keeps_the_writes_after_an_invalidation(
     world, monkeypatch, kind, ahead, is_direct
 ):

@@ -168,6 +168,7 @@ def test_the_delete_of_a_destroyed_task_is_delivered(world):
     assert call(mesh, 1, "aget", key) is None
 
 
+@pytest.mark.release_unless(kind=["delete"])
 @slow
 @every_kind
 def test_a_host_that_shuts_down_hands_over_its_outbox(world, kind):
@@ -189,7 +190,7 @@ def test_a_host_that_shuts_down_hands_over_its_outbox(world, kind):
 
 
 @slow
-@pytest.mark.parametrize("issuer", [0, 1])
+@pytest.mark.parametrize("issuer", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_delete_outlives_an_owner_that_never_replicates_it(
     world, monkeypatch, issuer
 ):
@@ -268,7 +269,9 @@ def test_repeated_failures_of_few_keys_clear_nothing(world):
 
 
 @slow
-@pytest.mark.parametrize("kind", ["tag", "clear"])
+@pytest.mark.parametrize(
+    "kind", ["tag", pytest.param("clear", marks=pytest.mark.release)]
+)
 def test_a_host_whose_backlog_was_overwritten_discards_its_own_entries(world, kind):
     mesh = fill(world())
     split(mesh)

@@ -52,6 +52,7 @@ def delay_backlogs(scene, monkeypatch, senders, seconds):
     monkeypatch.setattr(Backlogs, "send_all", send_late)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "late", [[VICTIM], ["host-0", "host-1"]], ids=["own", "theirs"]
 )
@@ -87,6 +88,7 @@ def test_a_host_that_joined_the_others_keeps_its_newer_entries(
     assert read(scene) == dict.fromkeys(KEYS[:30], "new")
 
 
+@pytest.mark.release
 def test_a_host_that_joined_the_absent_one_drops_what_it_was_handed(world):
     scene = Scene(world, None, 1)
     scene.mesh.add_worker("host-4")
@@ -108,6 +110,7 @@ def test_a_host_that_joined_the_absent_one_drops_what_it_was_handed(world):
     assert "old" not in read(scene).values()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ["cut_off", "firewall"])
 def test_a_host_that_returns_only_to_stop_gives_a_new_one_no_cleared_entry(
     world, fault

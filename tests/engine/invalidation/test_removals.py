@@ -81,6 +81,7 @@ def test_the_copies_and_near_entries_of_an_evicted_key_end(world, kind):
     assert [None] * 3 == [call(mesh, node, "aget", name) for node in range(3)]
 
 
+@pytest.mark.release_unless(kind=["touch"])
 @every_removal
 def test_a_restarted_host_does_not_bring_the_key_back(world, kind):
     mesh = start(world())
@@ -95,6 +96,7 @@ def test_a_restarted_host_does_not_bring_the_key_back(world, kind):
     assert {*NAMES} - {name} == call(mesh, 0, "aget_many", NAMES).keys()
 
 
+@pytest.mark.release_unless(kind=["touch"])
 @every_removal
 def test_the_backup_of_an_evicted_key_ends(world, monkeypatch, kind):
     mesh = start(world(replicas=1))
@@ -121,7 +123,15 @@ def test_a_pattern_reaches_the_other_side_of_a_split(world):
         assert {"kept": "old"} == call(mesh, node, "aget_many", [*NAMES, "kept"])
 
 
-@pytest.mark.parametrize("delay", [0.0, 0.03, 0.06, 0.1])
+@pytest.mark.parametrize(
+    "delay",
+    [
+        0.0,
+        pytest.param(0.03, marks=pytest.mark.release),
+        pytest.param(0.06, marks=pytest.mark.release),
+        pytest.param(0.1, marks=pytest.mark.release),
+    ],
+)
 def test_a_pattern_finds_the_keys_of_a_draining_host(world, delay):
     mesh = start(world())
     mesh.drain_host("host-2")
@@ -235,7 +245,10 @@ def test_the_readers_and_the_backup_are_told_in_one_round_trip(world, monkeypatc
 # --- broadcasts ---------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("method", [("ainvalidate_tags", "red"), ("aclear",)])
+@pytest.mark.parametrize(
+    "method",
+    [("ainvalidate_tags", "red"), pytest.param(("aclear",), marks=pytest.mark.release)],
+)
 def test_a_broadcast_reaches_a_host_that_its_caller_has_not_heard_of(world, method):
     mesh = start(world(), hosts=2)
     mesh.lazy_hosts.add("job")  # Like an observer, it takes no partitions.

@@ -104,7 +104,7 @@ def lose_host(world, host, **settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_crashed_host_returns_with_all_that_was_not_invalidated(world, replicas):
     fleet = lose_host(world, "host-2", replicas=replicas)
     fleet.start("host-2")
@@ -148,8 +148,12 @@ def test_a_host_that_returns_before_it_is_declared_dead_loses_nothing(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stop", [Fleet.crash, Fleet.shut_down])
-@pytest.mark.parametrize(("gap", "replicas"), [(0.0, 1), (4.0, 0)])
+@pytest.mark.parametrize(
+    "stop", [Fleet.crash, pytest.param(Fleet.shut_down, marks=pytest.mark.release)]
+)
+@pytest.mark.parametrize(
+    ("gap", "replicas"), [(0.0, 1), pytest.param(4.0, 0, marks=pytest.mark.release)]
+)
 def test_hosts_that_restart_together_lose_nothing(world, stop, gap, replicas):
     fleet = Fleet(world, replicas=replicas)
     fleet.invalidate("host-0")
@@ -191,7 +195,9 @@ def test_a_host_keeps_its_entries_while_others_are_replaced(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("successor", [True, False])
+@pytest.mark.parametrize(
+    "successor", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_a_host_discards_if_all_that_it_knew_are_gone(world, successor):
     fleet = lose_host(world, "host-1", hosts=2, replicas=1)
     fleet.start("host-2") if successor else None
@@ -203,6 +209,7 @@ def test_a_host_discards_if_all_that_it_knew_are_gone(world, successor):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_host_that_has_discarded_is_no_witness(world):
     fleet = Fleet(world)
     fleet.crash("host-1", "host-2")
@@ -216,6 +223,7 @@ def test_a_host_that_has_discarded_is_no_witness(world):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("seconds", [0.0, 20.0])
 def test_the_deletes_of_a_host_that_died_meanwhile_are_not_undone(world, seconds):
     fleet = lose_host(world, "host-2")
@@ -248,6 +256,7 @@ def test_a_host_waits_for_the_tag_invalidations_that_it_has_missed(world, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_the_deletes_of_a_witness_that_dies_before_the_merge_are_not_undone(world):
     fleet = lose_host(world, "host-1", hosts=2)
     fleet.mesh.add_worker("host-1")
@@ -278,6 +287,7 @@ def test_the_deletes_of_a_host_that_is_being_replaced_are_not_undone(world):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_the_deletes_of_a_host_that_has_discarded_are_not_undone(world):
     fleet = lose_host(world, "host-2")
     fleet.crash("host-0", "host-1")
@@ -288,6 +298,7 @@ def test_the_deletes_of_a_host_that_has_discarded_are_not_undone(world):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_host_that_keeps_crashing_costs_one_share(world):
     fleet = Fleet(world, hosts=2)
     fleet.start("host-2")
@@ -305,7 +316,11 @@ def test_a_host_that_keeps_crashing_costs_one_share(world):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "state"),
-    [("host-2", State.LEAVING), ("host-0", State.LEAVING), ("host-2", State.ARRIVING)],
+    [
+        ("host-2", State.LEAVING),
+        pytest.param("host-0", State.LEAVING, marks=pytest.mark.release),
+        pytest.param("host-2", State.ARRIVING, marks=pytest.mark.release),
+    ],
     ids=["undecided", "claimed", "merging"],
 )
 def test_a_crash_during_the_return_revives_nothing(world, host, state):

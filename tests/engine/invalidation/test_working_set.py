@@ -13,7 +13,9 @@ HOSTS, NODES, KEYS = 4, 16, 400
 READS_PER_SECOND, SECONDS = 150, 3
 
 
-@pytest.mark.parametrize("delay", [0.0002, 0.05])
+@pytest.mark.parametrize(
+    "delay", [0.0002, pytest.param(0.05, marks=pytest.mark.release)]
+)
 def test_at_most_two_percent_of_reads_leave_the_host(world, delay):
     mesh, draw = world(), random.Random(1)
     mesh.start(NODES, hosts=HOSTS)
@@ -37,7 +39,9 @@ def test_at_most_two_percent_of_reads_leave_the_host(world, delay):
     assert mesh.requests.total() - before <= 0.02 * len(reads)
 
 
-@pytest.mark.parametrize("near_entries", [0, 1000])
+@pytest.mark.parametrize(
+    "near_entries", [0, pytest.param(1000, marks=pytest.mark.release)]
+)
 def test_entries_that_are_read_through_copies_and_near_caches_stay(world, near_entries):
     mesh, hot = world(near_entries=near_entries), range(40)
     mesh.start(2, hosts=2)

@@ -137,6 +137,7 @@ def test_a_busy_backup_does_not_delay_another(world):
         assert [b"one", b"two"] == copied(mesh, theirs[number : number + 2])
 
 
+@pytest.mark.release
 def test_a_rolling_replacement_keeps_entries_and_backups(world):
     mesh = world(replicas=1)
     filled(mesh, 3, hosts=3)
@@ -215,6 +216,7 @@ def test_a_sibling_continues_the_backups_after_their_sender_dies(world):
     assert 2 <= counted["entries_copied"] < 10
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("silent", [False, True])
 def test_a_second_host_may_die_as_soon_as_the_others_report_settled(world, silent):
     mesh = world(replicas=1)

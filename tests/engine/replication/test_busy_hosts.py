@@ -121,6 +121,7 @@ class Deploy:
             self.work(self.rng.random() * 1.5)
 
 
+@pytest.mark.release_unless(seed=[3], replicas=[1])
 @pytest.mark.parametrize("replicas", [0, 1])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_overlapping_events_on_busy_hosts_lose_nothing(world, seed, replicas):
@@ -136,6 +137,7 @@ def test_overlapping_events_on_busy_hosts_lose_nothing(world, seed, replicas):
     assert 0 == deploy.count_lost()
 
 
+@pytest.mark.release
 def test_a_mover_that_was_paused_leaves_the_join_to_its_sibling(world, monkeypatch):
     """It handles the answers to its claims after a sibling has taken over."""
     monkeypatch.setattr(

@@ -85,6 +85,7 @@ def test_no_kind_of_write_builds_on_the_entries_of_a_host_that_is_cut_off(world)
     assert before == [mesh.do(0, history.fetch, key) for key in keys]
 
 
+@pytest.mark.release
 def test_a_host_does_not_count_before_it_has_noticed_that_it_was_replaced(mesh):
     key = find_keys(mesh, "host-2", "host-0")[0]
     call(mesh, "host-2", "aset", key, 100)
@@ -112,7 +113,7 @@ def test_a_count_that_no_other_host_has_heard_of_is_not_confirmed(mesh):
         call(mesh, "host-2", "aincr", key)
 
 
-@pytest.mark.parametrize("owners", [3, 2])
+@pytest.mark.parametrize("owners", [3, pytest.param(2, marks=pytest.mark.release)])
 def test_a_host_that_is_back_does_not_confirm_writes_without_its_backup(
     mesh, monkeypatch, owners
 ):
@@ -224,6 +225,7 @@ def test_the_last_host_serves_after_the_timeout_though_its_worker_is_replaced(wo
     ]
 
 
+@pytest.mark.release
 def test_a_host_that_has_served_alone_merges_and_refuses_again_the_next_time(world):
     mesh = start(world, replicas=1, witness_timeout=4, outage_timeout=1)
     key = find_keys(mesh, "host-2", "host-0")[0]
@@ -265,6 +267,7 @@ def test_without_a_timeout_the_last_host_counts_only_once_another_has_joined(wor
     assert 101 == call(mesh, "host-0", "aincr", key)
 
 
+@pytest.mark.release_unless(how=["in_turn"])
 @pytest.mark.parametrize(
     "how", ["in_turn", "stop", "crash_and_stop", "zone", "restart"]
 )
@@ -287,6 +290,7 @@ def test_the_last_host_counts_if_the_others_cannot_be_serving(world, how):
     assert 1 == call(mesh, "host-0", "aincr", "visits")
 
 
+@pytest.mark.release
 def test_partitions_that_a_withdrawn_host_never_got_are_soon_served_again(
     mesh, monkeypatch
 ):
@@ -348,7 +352,9 @@ def test_a_command_follows_a_key_that_moves_while_it_awaits_a_witness(
     assert Status.HIT is result.status
 
 
-@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize(
+    "is_paused", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(
     mesh, monkeypatch, is_paused
 ):
@@ -373,7 +379,14 @@ def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(
     assert 10.0 <= mesh.simulator.now - started < 12.0
 
 
-@pytest.mark.parametrize("doubt", [None, "suspect", "other hosts"])
+@pytest.mark.parametrize(
+    "doubt",
+    [
+        None,
+        pytest.param("suspect", marks=pytest.mark.release),
+        pytest.param("other hosts", marks=pytest.mark.release),
+    ],
+)
 def test_a_witness_confirms_only_a_live_host_with_the_same_list(mesh, doubt):
     witness, _, asker = (seat.machine for seat in mesh.simulator.seats)
     me, hosts = asker._context.me, {*asker._manager.ownership.hosts()}
@@ -400,6 +413,7 @@ def test_a_host_alone_counts_only_if_no_two_others_could_replace_it(world, hosts
         assert 101 == call(mesh, "host-0", "aincr", key)
 
 
+@pytest.mark.release
 def test_an_owner_that_dies_as_a_split_heals_loses_no_key_and_revives_none(mesh):
     call(mesh, "host-0", "aset_many", dict.fromkeys(range(60), "old"))
     cut_off(mesh)

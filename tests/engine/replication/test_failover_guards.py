@@ -161,7 +161,9 @@ def test_backups_stay_while_their_owner_does_not_open_its_stream(world, monkeypa
     assert held == mesh.held("host-1")
 
 
-@pytest.mark.parametrize("is_later", [False, True])
+@pytest.mark.parametrize(
+    "is_later", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_backup_is_obsolete_if_a_later_owner_has_left_another(mesh, is_later):
     manager, replies = get_engine(mesh, "host-0")._manager, []
     store, ledger = manager.store, manager.recovery.ledger
@@ -426,6 +428,7 @@ def test_a_lost_claim_is_not_repeated_for_backups_that_are_taking_over(
     assert mesh.held("host-1") == count_promoted_after_drain(mesh)
 
 
+@pytest.mark.release
 def test_backups_stay_while_their_owner_briefly_refuses_to_release(
     mesh, key, monkeypatch
 ):
@@ -553,8 +556,12 @@ def test_a_backup_that_followed_an_earlier_log_cannot_resume(mesh):
     assert set() == ledger.find_resumable(host.store, tokens)[0]
 
 
-@pytest.mark.parametrize("is_later", [False, True])
-@pytest.mark.parametrize("is_leaving", [False, True])
+@pytest.mark.parametrize(
+    "is_later", [False, pytest.param(True, marks=pytest.mark.release)]
+)
+@pytest.mark.parametrize(
+    "is_leaving", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_backup_is_obsolete_if_another_host_has_received_its_partition_since(
     mesh, is_leaving, is_later
 ):
@@ -573,7 +580,9 @@ def test_a_backup_is_obsolete_if_another_host_has_received_its_partition_since(
     assert partitions * (not is_later) == unpack(reply.unmerged)
 
 
-@pytest.mark.parametrize("was_paused", [False, True])
+@pytest.mark.parametrize(
+    "was_paused", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_paused_host_yields_even_to_a_smaller_side(mesh, was_paused):
     engine, other = get_engine(mesh, "host-1"), get_store_id(mesh, "host-0")
     store = engine._manager.store
@@ -599,7 +608,9 @@ def test_a_paused_backup_drops_what_it_missed_although_no_third_host_knows(mesh,
     assert call(mesh, "host-0", "aget", key) in {None, "new"}
 
 
-@pytest.mark.parametrize("replication_enabled", [False, True])
+@pytest.mark.parametrize(
+    "replication_enabled", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_restart_orphans_backups_only_if_every_host_can_check_them(
     mesh, replication_enabled
 ):

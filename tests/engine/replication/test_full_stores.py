@@ -57,9 +57,9 @@ def scale_in(mesh, *groups):
     ("replicas", "total", "groups"),
     [
         (0, 2400, [["host-1"], ["host-2"]]),
-        (0, 2400, [["host-1", "host-2"]]),
-        (1, 1400, [["host-1"], ["host-2"]]),
-        (1, 1400, [["host-1", "host-2"]]),
+        pytest.param(0, 2400, [["host-1", "host-2"]], marks=pytest.mark.release),
+        pytest.param(1, 1400, [["host-1"], ["host-2"]], marks=pytest.mark.release),
+        pytest.param(1, 1400, [["host-1", "host-2"]], marks=pytest.mark.release),
     ],
 )
 def test_scaling_in_keeps_the_entries_that_were_read(world, replicas, total, groups):
@@ -71,7 +71,7 @@ def test_scaling_in_keeps_the_entries_that_were_read(world, replicas, total, gro
     assert len(find_stored(mesh, keys)) < 0.8 * total
 
 
-@pytest.mark.parametrize("total", [500, 2400])
+@pytest.mark.parametrize("total", [500, pytest.param(2400, marks=pytest.mark.release)])
 def test_one_warning_counts_the_entries_that_did_not_fit(world, caplog, total):
     mesh = world()
     keys, _ = fill(mesh, total)
@@ -90,6 +90,7 @@ def test_one_warning_counts_the_entries_that_did_not_fit(world, caplog, total):
     assert [record.args[0] for record in caplog.records] == [lost] * bool(lost)
 
 
+@pytest.mark.release
 def test_full_stores_settle_under_steady_writes_after_a_pause(world):
     mesh, names = world(replicas=1), (b"c\0%d" % number for number in count())
     mesh.start(3, hosts=3)
@@ -183,6 +184,7 @@ def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkey
     assert ledger.find_resumable(other, tokens)[0] == tokens.keys()
 
 
+@pytest.mark.release
 def test_a_host_that_keeps_losing_its_log_is_settled_and_can_die(world):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
@@ -203,7 +205,14 @@ def test_a_host_that_keeps_losing_its_log_is_settled_and_can_die(world):
     assert find_stored(mesh, keys) == keys
 
 
-@pytest.mark.parametrize("moment", ["before", "during", "after"])
+@pytest.mark.parametrize(
+    "moment",
+    [
+        "before",
+        pytest.param("during", marks=pytest.mark.release),
+        pytest.param("after", marks=pytest.mark.release),
+    ],
+)
 def test_a_skipped_delete_reaches_a_backup_that_has_lost_the_log(world, moment):
     mesh = world(replicas=1)
     mesh.start(3, hosts=3)

@@ -369,7 +369,7 @@ def test_a_retiring_host_hands_over_its_entries(world):
         assert [b"value"] * len(KEYS) == values(mesh, index)
 
 
-@pytest.mark.parametrize("dumb", [0, 2])
+@pytest.mark.parametrize("dumb", [0, pytest.param(2, marks=pytest.mark.release)])
 def test_a_handover_asks_a_sibling_of_a_silent_node(world, monkeypatch, dumb):
     """All was taken over at once, and readers waited for what had not come."""
     mesh, serve = world(), StreamSource.open
@@ -391,6 +391,7 @@ def test_a_handover_asks_a_sibling_of_a_silent_node(world, monkeypatch, dumb):
     assert [b"value"] * len(KEYS) == values(mesh, 1)
 
 
+@pytest.mark.release
 def test_all_hosts_are_replaced_and_nothing_is_loaded_again(world):
     mesh = world()
     mesh.start(3, hosts=3)
@@ -499,7 +500,14 @@ def test_partitions_reassigned_during_a_handover_are_not_copied(world, slow_hand
     assert [b"value"] * len(KEYS) == values(mesh, 0)
 
 
-@pytest.mark.parametrize("caller", ["mover", "sibling", "third host"])
+@pytest.mark.parametrize(
+    "caller",
+    [
+        "mover",
+        pytest.param("sibling", marks=pytest.mark.release),
+        pytest.param("third host", marks=pytest.mark.release),
+    ],
+)
 def test_a_key_that_cannot_be_fetched_is_not_taken_for_absent(
     world, taken_first, caller
 ):

@@ -131,7 +131,9 @@ def test_a_stranded_partition_is_dropped_when_its_handover_stalls(lone):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replication_enabled", [True, False])
+@pytest.mark.parametrize(
+    "replication_enabled", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_a_backup_is_reused_without_its_log_only_if_writers_reach_it(
     world, replication_enabled
 ):
@@ -302,7 +304,9 @@ def test_a_host_takes_no_partition_while_it_purges(lone, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_valid", [False, True])
+@pytest.mark.parametrize(
+    "is_valid", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_only_a_refused_entry_is_left_out_and_removed_from_the_backup(
     lone, arriving, monkeypatch, is_valid
 ):

@@ -47,7 +47,11 @@ def lose_owner(mesh):
 
 
 @pytest.mark.parametrize(
-    "method", [(BackupReceiver, "_handle"), (PartitionManager, "drop_backups")]
+    "method",
+    [
+        (BackupReceiver, "_handle"),
+        pytest.param((PartitionManager, "drop_backups"), marks=pytest.mark.release),
+    ],
 )
 def test_a_late_request_does_not_empty_complete_backups(world, monkeypatch, method):
     mesh = start(world, "--")
@@ -64,7 +68,9 @@ def test_a_late_request_does_not_empty_complete_backups(world, monkeypatch, meth
     assert lose_owner(mesh) == KEYS
 
 
-@pytest.mark.parametrize("is_admitted", [False, True])
+@pytest.mark.parametrize(
+    "is_admitted", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_late_push_does_not_revive_a_deleted_key(world, monkeypatch, is_admitted):
     mesh = start(world, "--")
     key = next(key for key in KEYS if mesh.host_of(key) == "host-0")

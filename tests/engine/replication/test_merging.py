@@ -33,8 +33,12 @@ def isolate_host_2(world, **settings):
     return mesh
 
 
-@pytest.mark.parametrize("guarded", [True, False])
-@pytest.mark.parametrize("declared_dead", [True, False])
+@pytest.mark.parametrize(
+    "guarded", [True, pytest.param(False, marks=pytest.mark.release)]
+)
+@pytest.mark.parametrize(
+    "declared_dead", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_deletes_hold_if_their_owner_dies_in_the_split(
     world, monkeypatch, declared_dead, guarded
 ):
@@ -69,7 +73,7 @@ def test_a_host_that_was_just_heard_may_refute_its_death_during_a_reunion(
     assert count_old(mesh, 0) == (len(KEYS) if is_kept else 0)
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_death_as_soon_as_a_reunion_has_settled_costs_no_other_entries(
     world, replicas
 ):
@@ -118,6 +122,7 @@ def test_a_host_that_joins_in_a_split_gets_earlier_tags_of_the_other_side(world)
     assert count_old(mesh, 3, "other") == len(KEYS)
 
 
+@pytest.mark.release
 def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(world, monkeypatch):
     mesh = isolate_host_2(world, replicas=1)
     call(mesh, 2, "aset_many", dict.fromkeys(KEYS, "old"), name="late", mode="raise")
@@ -136,7 +141,9 @@ def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(world, monkeypatc
     assert count_old(mesh, 0, "late") == len(KEYS)
 
 
-@pytest.mark.parametrize("guarded", [True, False])
+@pytest.mark.parametrize(
+    "guarded", [True, pytest.param(False, marks=pytest.mark.release)]
+)
 def test_a_claim_that_crosses_the_end_of_a_handover_costs_no_data(
     world, monkeypatch, guarded
 ):
@@ -163,6 +170,7 @@ def test_a_claim_that_crosses_the_end_of_a_handover_costs_no_data(
     assert (count_old(mesh, 1) == len(KEYS)) == guarded
 
 
+@pytest.mark.release
 def test_a_host_that_returns_and_dies_in_the_merge_takes_no_key_with_it(
     world, monkeypatch
 ):

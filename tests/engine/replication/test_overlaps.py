@@ -35,6 +35,7 @@ def await_switch(mesh, seconds):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("replicas", [0, 1])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_overlapping_joins_and_stops_lose_nothing(world, seed, replicas):
@@ -63,6 +64,7 @@ def test_overlapping_joins_and_stops_lose_nothing(world, seed, replicas):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_new_host_that_stops_in_mid_switch_loses_nothing(world):
     mesh = world()
     filled(mesh, 1, hosts=1)
@@ -82,6 +84,7 @@ def test_a_new_host_that_stops_in_mid_switch_loses_nothing(world):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_replica_that_was_started_too_late_does_not_block_a_backup(world):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
@@ -195,6 +198,7 @@ def test_hosts_that_redirect_to_each_other_do_not_hide_a_key(world):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_a_new_host_waits_for_the_backups_of_one_that_died_while_it_stopped(
     world, monkeypatch, is_interrupted

@@ -31,6 +31,7 @@ def join(mesh):
     return seat
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("zones", ["---", "aab"])
 @pytest.mark.parametrize("delay", [0.0, 1.5])
 def test_a_host_that_joins_before_a_death_is_declared_costs_no_entry(
@@ -50,6 +51,7 @@ def test_a_host_that_joins_before_a_death_is_declared_costs_no_entry(
     assert read_all(mesh, 1) == expected
 
 
+@pytest.mark.release
 def test_a_new_host_waits_until_the_holder_of_a_backup_knows_of_the_death(world):
     mesh = start(world, "---")
     mesh.stop_host("host-0", silent=True)
@@ -64,6 +66,7 @@ def test_a_new_host_waits_until_the_holder_of_a_backup_knows_of_the_death(world)
     assert [mesh.do(new.index, mesh.read, key) for key in served] == served
 
 
+@pytest.mark.release
 def test_an_owner_that_dies_while_it_hands_over_to_a_new_host_costs_no_entry(world):
     mesh = start(world, "---")
     before = mesh.held("host-0")
@@ -78,6 +81,7 @@ def test_an_owner_that_dies_while_it_hands_over_to_a_new_host_costs_no_entry(wor
     assert read_all(mesh, new.index) == KEYS
 
 
+@pytest.mark.release
 def test_an_owner_that_was_only_paused_during_a_join_takes_its_backups_back(world):
     mesh = start(world, "---")
     for node in (0, 3):
@@ -96,6 +100,7 @@ def test_an_owner_that_was_only_paused_during_a_join_takes_its_backups_back(worl
     assert read_all(mesh, new.index) == expected
 
 
+@pytest.mark.release
 def test_a_delete_right_after_a_join_reaches_the_backup_of_before(world):
     mesh = start(world, "---")
     theirs = [key for key in KEYS if mesh.host_of(key) == "host-0"]
@@ -111,6 +116,7 @@ def test_a_delete_right_after_a_join_reaches_the_backup_of_before(world):
     assert read_all(mesh, 1) == [None if key in theirs else key for key in KEYS]
 
 
+@pytest.mark.release
 def test_a_backup_that_was_replaced_long_ago_is_not_used(world):
     mesh = start(world, "---")
     for seat in mesh.simulator.running():
@@ -150,6 +156,7 @@ def overwrite_some(mesh):
     mesh.simulator.advance(0.5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("zones", "delay"), [("---", 0.0), ("aabbcc", 2.0)])
 def test_a_host_that_stops_before_a_death_is_declared_costs_no_entry(
     world, zones, delay
@@ -177,6 +184,7 @@ def test_a_stopping_host_counts_the_backups_of_a_dead_one_as_remaining(world):
     assert leaver.remaining > states[State.HELD] + states[State.BACKUP] // 3
 
 
+@pytest.mark.release
 def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(world):
     mesh = start_long_ago(world, "---")
     theirs = [key for key in KEYS if mesh.host_of(key) == "host-0"][::2]
@@ -191,6 +199,7 @@ def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(worl
     assert read_all(mesh, 1) == [None if key in theirs else key for key in KEYS]
 
 
+@pytest.mark.release
 def test_a_stopping_host_drops_the_backups_that_their_owner_has_moved(world):
     mesh = start_long_ago(world, "---")
     drain_slowly(mesh)

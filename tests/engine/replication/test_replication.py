@@ -78,6 +78,7 @@ def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
     assert values(mesh, 1).count(None) == pytest.approx(warning.args[0], abs=2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seconds_left", [0.05, 0.3])
 def test_a_shutdown_that_runs_out_of_time_in_a_join_keeps_what_has_a_backup(
     world, monkeypatch, seconds_left
@@ -99,6 +100,7 @@ def test_a_shutdown_that_runs_out_of_time_in_a_join_keeps_what_has_a_backup(
     assert [VALUE] * len(KEYS) == values(mesh, 3)
 
 
+@pytest.mark.release
 def test_hosts_that_run_out_of_time_together_hand_over_what_they_can(
     world, monkeypatch
 ):

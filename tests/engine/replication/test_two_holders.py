@@ -162,7 +162,10 @@ def read_after_crash(mesh, keys):
     return call(mesh, "host-2", "aget_many", keys)
 
 
-@pytest.mark.parametrize("zones", [{}, dict(zip(HOSTS, "aba", strict=True))])
+@pytest.mark.parametrize(
+    "zones",
+    [{}, pytest.param(dict(zip(HOSTS, "aba", strict=True)), marks=pytest.mark.release)],
+)
 def test_a_skipped_backup_is_not_promoted_although_its_host_has_answered(
     world, monkeypatch, zones
 ):
@@ -246,7 +249,7 @@ def test_a_shutdown_outlasts_the_wait_for_a_backup_that_stays_behind(mesh, monke
     assert dict.fromkeys(keys, "new") == call(mesh, "host-0", "aget_many", keys)
 
 
-@pytest.mark.parametrize("hosts", [2, 3])
+@pytest.mark.parametrize("hosts", [2, pytest.param(3, marks=pytest.mark.release)])
 def test_a_count_is_not_confirmed_after_its_backup_has_counted_without_it(
     world, monkeypatch, hosts
 ):
@@ -379,6 +382,7 @@ def test_the_gauges_count_the_partitions_without_a_backup(mesh):
     assert PARTITIONS == read_stat(mesh, "host-0", "partitions_unprotected")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seconds", [0.01, 0.1])
 def test_a_host_that_restarts_at_once_and_crashes_again_costs_no_entry(
     mesh, monkeypatch, seconds
@@ -417,6 +421,7 @@ def test_a_restarted_host_does_not_take_deleted_keys_from_a_backup_that_is_behin
     assert not any(read_stores(mesh, full_key(b"c\0", key)[0]) for key in keys)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("arguments", [("aincr",), ("aadd", 7), ("atouch", 60)])
 def test_a_write_that_waits_while_its_host_is_cut_off_does_not_undo_the_others(
     mesh, arguments

@@ -63,6 +63,7 @@ def read_all(mesh, node):
     return [mesh.do(node, mesh.read, key) for key in KEYS]
 
 
+@pytest.mark.release_unless(zones=["aabc"])
 @pytest.mark.parametrize(
     ("zones", "machines", "domains"),
     [
@@ -78,7 +79,14 @@ def test_backups_leave_the_zone_or_else_the_machine(world, zones, machines, doma
     assert find_pairs(start(world, zones, machines)) == list_pairs(domains)
 
 
-@pytest.mark.parametrize(("delay", "silent"), [(0, True), (0, False), (2.5, True)])
+@pytest.mark.parametrize(
+    ("delay", "silent"),
+    [
+        (0, True),
+        pytest.param(0, False, marks=pytest.mark.release),
+        pytest.param(2.5, True, marks=pytest.mark.release),
+    ],
+)
 def test_six_hosts_in_three_zones_lose_a_zone_and_no_entry(world, delay, silent):
     mesh = start(world, "aabbcc")
     expected = delete_some(mesh, 2)
@@ -106,6 +114,7 @@ def test_a_backup_is_passed_on_to_a_new_owner_in_the_zone_of_the_dead(world):
     assert read_all(mesh, 2) == expected
 
 
+@pytest.mark.release
 def test_a_host_shuts_down_into_its_own_zone(world):
     mesh = start(world, "aab")
     mesh.drain_host("host-0")
@@ -140,6 +149,7 @@ def test_backups_move_when_a_second_zone_appears(world):
     assert find_pairs(mesh) == {(0, 3), (1, 3), (3, 0), (3, 1)}
 
 
+@pytest.mark.release
 def test_a_reload_with_a_zone_moves_the_backups(world):
     mesh = start(world, "-ab")
     mesh.zones["host-0"] = "a"
@@ -150,6 +160,7 @@ def test_a_reload_with_a_zone_moves_the_backups(world):
     assert find_pairs(mesh) == list_pairs("aab")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(60 if os.environ.get("TESTS_LONG") else 1))
 def test_no_history_with_zones_returns_a_stale_value_or_loses_a_key(world, seed):
     def make_world(*args, **settings):

@@ -24,7 +24,9 @@ def ask_backups(mesh, keys):
     return sum(each is not None for each in found.values())
 
 
-@pytest.mark.parametrize("host", ["host-0", "host-1"])
+@pytest.mark.parametrize(
+    "host", ["host-0", pytest.param("host-1", marks=pytest.mark.release)]
+)
 @pytest.mark.parametrize("is_batch", [False, True])
 def test_a_refreshed_value_is_in_the_backup_when_its_call_returns(
     world, monkeypatch, host, is_batch

@@ -105,6 +105,7 @@ def scene(world):
 WRITES = [("aset", "late"), ("aadd", "late"), ("aincr", 1), ("adelete",)]
 
 
+@pytest.mark.release_unless(later=[("aset", 7)], earlier=[("aset", "late")])
 @pytest.mark.parametrize("earlier", WRITES)
 @pytest.mark.parametrize(("later", "left"), [(("aset", 7), 7), (("adelete",), None)])
 def test_a_cancelled_write_does_not_overtake_the_next(scene, earlier, later, left):
@@ -121,6 +122,9 @@ def fail_owner(mesh, fault):
         mesh.simulator.pause(worker, fault) if fault else mesh.simulator.crash(worker)
 
 
+@pytest.mark.release_unless(logs_out=[False], method=["aset"], fault=[2.5])
+@pytest.mark.release_unless(logs_out=[True], fault=[0, 4.0])
+@pytest.mark.release_unless(logs_out=[True], method=["aadd"])
 @pytest.mark.parametrize(
     ("method", "fault"), [("aset", 2.5), ("aset", 0), ("aset_many", 4.0), ("aadd", 2.5)]
 )
@@ -182,7 +186,9 @@ def test_a_cancelled_set_is_concurrent_with_those_of_other_processes(scene, node
     assert [7, "late"] == scene.watch()
 
 
-@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(
+    "is_late", [False, pytest.param(True, marks=pytest.mark.release)]
+)
 def test_a_result_made_from_a_cancelled_set_ends_with_the_next_invalidation(
     scene, is_late
 ):
@@ -245,8 +251,12 @@ def test_an_abandoned_write_hides_an_old_value_that_has_just_moved_here(world):
     assert mesh.do(1, cancel_and_read) is None
 
 
-@pytest.mark.parametrize("owner", ["host-0", "host-1"])
-@pytest.mark.parametrize("write", [("aset", "new"), ("adelete",)])
+@pytest.mark.parametrize(
+    "owner", ["host-0", pytest.param("host-1", marks=pytest.mark.release)]
+)
+@pytest.mark.parametrize(
+    "write", [("aset", "new"), pytest.param(("adelete",), marks=pytest.mark.release)]
+)
 def test_a_write_that_is_cancelled_before_its_backup_has_it_is_delivered(
     world, monkeypatch, write, owner
 ):
@@ -302,6 +312,7 @@ def test_a_delete_that_is_abandoned_at_a_lock_of_its_own_store_is_delivered(scen
         assert scene.watch(0.2)[-1] is None
 
 
+@pytest.mark.release_unless(earlier=[("aset", "late")])
 @pytest.mark.parametrize("earlier", WRITES[:3])
 def test_a_write_whose_connection_broke_does_not_overtake_the_next(scene, earlier):
     scene.pause_upstream()

@@ -64,6 +64,7 @@ def test_a_read_waits_for_a_paused_host(world, kind):
     assert expected == call(mesh, 0, *arguments)
 
 
+@pytest.mark.release_unless(kind=["set", "tag"])
 @pytest.mark.parametrize("kind", WRITES)
 def test_a_write_waits_for_a_paused_host(world, kind):
     mesh = fill(world())
@@ -76,6 +77,7 @@ def test_a_write_waits_for_a_paused_host(world, kind):
     assert [expected] * 2 == [call(mesh, node, "aget", key) for node in (0, 1)]
 
 
+@pytest.mark.release_unless(kind=["delete", "clear"])
 @pytest.mark.parametrize("kind", WRITES)
 def test_a_write_whose_failure_is_ignored_does_not_wait_out_a_pause(world, kind):
     mesh = fill(world())
@@ -108,7 +110,9 @@ def test_a_load_does_not_wait_for_a_paused_host(world):
     assert seconds < 1.2
 
 
-@pytest.mark.parametrize("method", ["aget", "adelete"])
+@pytest.mark.parametrize(
+    "method", ["aget", pytest.param("adelete", marks=pytest.mark.release)]
+)
 def test_a_sibling_answers_for_a_silent_worker(world, method):
     mesh = fill(world(), nodes=4)
     key = key_on(mesh, "host-1")
@@ -161,7 +165,9 @@ def test_a_write_gives_up_after_the_timeout(world):
     assert 2.0 <= mesh.simulator.now - started < 3.1
 
 
-@pytest.mark.parametrize("arguments", [("aget",), ("aset", "new")])
+@pytest.mark.parametrize(
+    "arguments", [("aget",), pytest.param(("aset", "new"), marks=pytest.mark.release)]
+)
 def test_the_retries_for_a_key_without_an_owner_end_with_the_timeout(
     world, monkeypatch, arguments
 ):
@@ -288,6 +294,8 @@ def time_calls(mesh, outage_timeout, *arguments, count=1):
     return seconds
 
 
+@pytest.mark.release_unless(outage_timeout=[0], kind=["get", "set"])
+@pytest.mark.release_unless(outage_timeout=[0.1], kind=["get_many", "delete"])
 @pytest.mark.parametrize("kind", [*READS, "set", "delete", "add", "touch"])
 @pytest.mark.parametrize("outage_timeout", [0, 0.1])
 def test_a_cache_with_a_short_timeout_gives_up_soon(world, kind, outage_timeout):
@@ -301,6 +309,7 @@ def test_a_cache_with_a_short_timeout_gives_up_soon(world, kind, outage_timeout)
     assert sum(others) < 0.3  # A change of the table renews the timeout.
 
 
+@pytest.mark.release_unless(kind=["get", "set", "tag"])
 @pytest.mark.parametrize("kind", READS | WRITES)
 def test_a_cache_can_wait_for_longer_than_its_node(world, kind):
     mesh = fill(world(outage_timeout=0))

@@ -47,7 +47,14 @@ def leave(mesh, host):
             mesh.simulator.leave(seat.index)
 
 
-@pytest.mark.parametrize("verb", [Verb.SET, Verb.DELETE, Verb.INCR])
+@pytest.mark.parametrize(
+    "verb",
+    [
+        Verb.SET,
+        pytest.param(Verb.DELETE, marks=pytest.mark.release),
+        pytest.param(Verb.INCR, marks=pytest.mark.release),
+    ],
+)
 def test_no_write_fails_because_a_host_leaves(world, verb):
     mesh = world()
     mesh.start(6, hosts=3)
@@ -58,7 +65,9 @@ def test_no_write_fails_because_a_host_leaves(world, verb):
     assert 400 == came[Status.HIT] + came[Status.MISS]
 
 
-@pytest.mark.parametrize("verb", [Verb.SET, Verb.DELETE])
+@pytest.mark.parametrize(
+    "verb", [Verb.SET, pytest.param(Verb.DELETE, marks=pytest.mark.release)]
+)
 def test_idempotent_writes_survive_the_death_of_a_process(world, verb):
     mesh = world()
     mesh.start(6, hosts=3)
@@ -66,7 +75,7 @@ def test_idempotent_writes_survive_the_death_of_a_process(world, verb):
     assert 0 == writing(mesh, verb, lambda: mesh.simulator.crash(1))["lost"]
 
 
-@pytest.mark.parametrize("dies", [False, True])
+@pytest.mark.parametrize("dies", [False, pytest.param(True, marks=pytest.mark.release)])
 def test_no_clear_fails_because_a_member_leaves_or_dies(world, dies):
     mesh = world()
     mesh.start(6, hosts=3)
