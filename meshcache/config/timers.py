@@ -16,13 +16,14 @@ In a start or a stop, whoever waits for something waits longer than that can tak
     a server for such a call          RESTART_TIMEOUT < SERVER_PATIENCE
     a server for a worker's start     REBUILD_SECONDS + START_TIMEOUT < SERVER_PATIENCE
     a stopping host for a new one     START_DELAY + FOUNDER_HEAD_START
-                                          < SUCCESSOR_TIMEOUT
-    a server for a stop               SUCCESSOR_TIMEOUT + STOP_TIMEOUT + KILL_MARGIN
-                                          <= SERVER_PATIENCE
-    a stop for its parts              JOIN_TIMEOUT + STALL_TIMEOUT + SWITCH_SECONDS
-                                          + CLOSE_TIMEOUT < STOP_TIMEOUT
-    a handover for a dead sibling     MIN_SUSPICION_SECONDS < STALL_TIMEOUT
-    a script for a handover           STALL_TIMEOUT < PROBATION_SECONDS
+                                          < REPLACEMENT_TIMEOUT
+    a server for a stop               REPLACEMENT_TIMEOUT + STOP_TIMEOUT
+                                          < SERVER_PATIENCE
+    a stop for its parts              REPLACEMENT_TIMEOUT + HANDOVER_STALL_TIMEOUT
+                                          + SWITCH_SECONDS + CLOSE_TIMEOUT
+                                          < STOP_TIMEOUT
+    a handover for a dead sibling     MIN_SUSPICION_SECONDS < HANDOVER_STALL_TIMEOUT
+    a script for a handover           HANDOVER_STALL_TIMEOUT < PROBATION_SECONDS
 
 All but `START_DELAY` are limits: a check ends each wait as soon as its cause is gone.
 """
@@ -122,14 +123,14 @@ PROBATION_SECONDS: Final = 10.0
 EXIT_DELAY: Final = 1.0
 """For a stopping server to exit, before the handover begins without it."""
 
-SUCCESSOR_TIMEOUT: Final = 3.0
-"""For a host's last process, until a new worker or a new host appears."""
+REPLACEMENT_TIMEOUT: Final = 3.0
+"""For a host's last process, until a new worker or a new host appears.
+
+Such a host then has as long again to take its share.
+"""
 
 LOADING_TIMEOUT: Final = 15.0
 """For a new worker that has appeared to load the application and start its node."""
-
-JOIN_TIMEOUT: Final = 3.0
-"""Further seconds for a new host that has appeared to take its share."""
 
 STOP_TIMEOUT: Final = 25.0
 """For a shutdown. Only a handover that makes progress can use that long."""
@@ -137,11 +138,11 @@ STOP_TIMEOUT: Final = 25.0
 OWNER_TIMEOUT: Final = 2.0
 """For a host that can take the entries, while there is none."""
 
-STALL_TIMEOUT: Final = 8.0
+HANDOVER_STALL_TIMEOUT: Final = 8.0
 """For each request of a handover. A paused mover is replaced within that time."""
 
 SWITCH_SECONDS: Final = 3.0
-"""Kept for switching the owners, or half of a shutdown's time if that is less."""
+"""Kept for switching the owners, unless the whole stop is short."""
 
 LEAVE_TIMEOUT: Final = 1.0
 """Kept for announcing the leave."""
@@ -157,9 +158,6 @@ SOCKET_CLOSE_TIMEOUT: Final = 1.0
 
 LOG_TIMEOUT: Final = 1.0
 """For the log handlers, before and after a shutdown."""
-
-APACHE_WARNING_DELAY: Final = 2.0
-"""A handover that takes longer says that it may fail. Apache kills it after 3 s."""
 
 KILL_MARGIN: Final = 2.0
 """By how much a handover must end before gunicorn's graceful timeout."""

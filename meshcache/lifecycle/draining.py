@@ -1,118 +1,210 @@
-"""Watch a host's handover from the thread that waits for it."""
+"""Run the machine of `shutdown` on a node: show it the host, and act on its states.
+
+`Drainer.run` yields its pauses, so a thread and the simulator run the same code.
+"""
+
+# ruff: noqa: D102 - `View` documents the methods of `HostView`
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator
+from functools import cached_property
 from typing import Final, final
 
-from meshcache.clock import NEVER, monotonic
-from meshcache.config.timers import OWNER_TIMEOUT, STALL_TIMEOUT, SWITCH_SECONDS
+from meshcache.clock import monotonic, time_ns
+from meshcache.config.timers import LOADING_TIMEOUT
+from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.replication.progress import count_owned_entries
+from meshcache.host import lingering
+from meshcache.lifecycle.shutdown import (
+    Notice,
+    Outcome,
+    Progress,
+    Shutdown,
+    Stage,
+    View,
+)
 from meshcache.logs import Logger
-from meshcache.store.recovery.ledger import ReplicationState
-from meshcache.store.store import Store
+from meshcache.model import Member, State
+from meshcache.placement.forecast import have_room
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.headroom import estimate_max_share
 
-SWEEP_BYTES_PER_SECOND: Final = 100e6
-"""The other hosts clear their stores first, so a large store waits longer."""
+POLL_INTERVAL: Final = 0.05
+"""Seconds between the steps of a stop, unless a member or the table changes."""
 
 _log = Logger("meshcache.node")
 
 
-def warn_of_stranded_entries(store: Store, linger: float) -> None:
-    """Warn if a host stops with entries that no other host was there to take."""
-    if entries := count_owned_entries(store):
-        _log.warning(
-            "This host is stopping with about %d entries, and no other host is there "
-            "to take them over. They are lost unless it restarts with the same shared "
-            "memory within %.0f s (linger).",
-            entries,
-            linger,
-        )
-
-
-def _warn_of_slow_handover(store: Store) -> None:
-    """Warn that Apache is about to kill this process, which could not say so later."""
-    if entries := count_owned_entries(store):
-        _log.warning(
-            "Apache allows 3 s for a stop, and this host has not handed about %d "
-            "entries over yet. Unless it is only reloading, they may be lost. Keep "
-            "backups (replicas=1) if the cache has sessions.",
-            entries,
-        )
-
-
 @final
-class Drain:
-    """One wait for a handover.
+class HostView(View):
+    """A node's host, as its stop sees it.
 
-    If the host is *stopping*, the snapshots end shortly before the timeout, so that the
-    new owners can keep what has arrived.
-
-    Attributes:
-        warn_at: when to warn that Apache will not wait for the rest.
+    *list_workers* returns the ages of the server's other workers, by their pids.
     """
 
     def __init__(
-        self, store: Store, ledger: ReplicationState, timeout: float, *, stopping: bool
+        self,
+        runtime: Runtime,
+        list_workers: Callable[[], dict[int, float]] = lingering.list_workers,
     ) -> None:
-        self._store, self._ledger = store, ledger
-        self._stopping, self.warn_at = stopping, NEVER
-        self._started_at = self._moved_at = self._had_owner_at = monotonic()
-        self._deadline = self._started_at + timeout
-        self._progress: tuple[int, int] | None = None
-        self._ledger.cut_partitions = 0
-        self._ledger.unsent_entries = 0
-        if stopping:
-            cutoff = self._deadline - min(SWITCH_SECONDS, timeout / 2)
-            self._ledger.cutoff = int(min(max(cutoff * 1000, 1), 2**63))
+        self.max_bytes = runtime.store.shared.max_bytes
+        self._runtime = runtime
+        self._handle = runtime.handle
+        self._list_workers = list_workers
 
-    def _should_await_owner(self, now: float) -> bool:
-        """Return whether to wait a little longer for a host to hand entries to.
+    def is_alone(self) -> bool:
+        return self._runtime.alone
 
-        A host on probation looks like an observer, and announces its weight only when
-        it hears that the last owner has retired. That can happen in mid-handover.
+    def is_owner(self) -> bool:
+        return bool(self._runtime.me.weight)
+
+    def is_last(self) -> bool:
+        """Also mark this process as stopping. One lock makes sure that one is last."""
+        return self._handle.retire(self._runtime.me.epoch)
+
+    def has_had_sibling(self) -> bool:
+        return bool(self._list_siblings())
+
+    def has_replacement(self) -> bool:
+        return any(member.weight for member in self.list_staying())
+
+    def has_loading_worker(self) -> bool:
+        limit = min(LOADING_TIMEOUT, monotonic() - self._runtime.started_at)
+        return any(age < limit for age in self._list_workers().values())
+
+    def has_staying_worker(self) -> bool:
+        if self.is_last():
+            return False
+        return not self._list_workers().keys().isdisjoint(self._handle.list_staying())
+
+    def has_unmet_sibling(self) -> bool:
+        if self._runtime.config.observer or self.is_last() or self.has_replacement():
+            return False
+        return len(self.list_staying()) < len(self._handle.list_staying())
+
+    def has_entries(self) -> bool:
+        return count_owned_entries(self._runtime.store) > 0
+
+    def has_dormant_partitions(self) -> bool:
+        runtime = self._runtime
+        return runtime.is_restart and 1 in runtime.recovery.ledger.find_dormant()
+
+    def fits_others(self) -> bool:
+        runtime, me = self._runtime, self._runtime.me
+        others = [m for m in runtime.table.members if m.host_id != me.host_id]
+        return have_room(others, self._share_by_weight, runtime.config.replicas)
+
+    @cached_property
+    def _share_by_weight(self) -> float:
+        share = estimate_max_share(self._runtime.store, monotonic())
+        return share / max(self._runtime.me.weight, 1)
+
+    def is_rebalancing(self) -> bool:
+        states = {member.state for member in self._runtime.members()}
+        return State.SUSPECT not in states and not self._runtime.complete
+
+    def read_progress(self) -> Progress:
+        runtime = self._runtime
+        sent_at = runtime.recovery.ledger.sent_at
+        return Progress(runtime.remaining, runtime.backups_left, sent_at)
+
+    def list_staying(self) -> list[Member]:
+        """Return the other nodes of this host that have not begun to shut down."""
+        living = (m for m in self._list_siblings() if m.state <= State.SUSPECT)
+        return [m for m in living if not self._handle.has_retired(m.epoch)]
+
+    def _list_siblings(self) -> list[Member]:
+        me = self._runtime.me
+        others = (m for m in self._runtime.members() if m.node_id != me.node_id)
+        return [member for member in others if member.host_id == me.host_id]
+
+
+@final
+class Drainer:
+    """Takes a node up to its leave. A node may drain more than once before that."""
+
+    def __init__(
+        self, runtime: Runtime, make_view: Callable[[Runtime], HostView] = HostView
+    ) -> None:
+        self._runtime = runtime
+        self._make_view = make_view
+        self._is_replaced = False
+
+    def run(
+        self, notice: Notice, *, leaves: bool = False, until: Stage = Stage.LEAVE
+    ) -> Generator[float, None, int]:
+        """Yield seconds to pause; return how many partitions did not move completely.
+
+        Args:
+            notice: what the server, or the caller of `stop`, has said.
+            leaves: whether the node announces its leave right afterwards.
+            until: the state at which to return.
         """
-        patience = min(OWNER_TIMEOUT, (self._deadline - self._had_owner_at) / 2)
-        self._moved_at = now
-        is_early = now < self._had_owner_at + patience
-        return is_early and count_owned_entries(self._store) > 0
+        runtime, view, left = self._runtime, self._make_view(self._runtime), 0
+        machine = Shutdown(notice, monotonic(), is_replaced=self._is_replaced)
+        while machine.stage is not until:
+            if machine.stage is Stage.HAND_OVER:
+                left += yield from self._hand_over(machine, view, notice)
+            elif not machine.step(view, monotonic()):
+                yield POLL_INTERVAL
+        self._is_replaced = machine.is_replaced
+        if until is not Stage.LEAVE:
+            return 0
+        if machine.outcome is Outcome.HOST_STAYS and not runtime.alone:
+            is_minor = is_dispensable(runtime.me, view.list_staying(), time_ns())
+            if not (leaves and is_minor):  # Otherwise its leave says it all.
+                runtime.retire()
+        elif machine.outcome is Outcome.FINISHED and notice.is_final and view.is_last():
+            self._warn_of_stranded_entries()
+        return left
 
-    def should_wait(self, partitions_left: int, *, is_alone: bool = False) -> bool:
-        """Return whether time remains, and bytes or partitions have moved lately."""
-        now, progress = monotonic(), (partitions_left, self._ledger.sent_at)
-        if not partitions_left:
-            return not is_alone and self._should_await_owner(now)
-        if now >= self.warn_at:
-            self.warn_at = NEVER
-            _warn_of_slow_handover(self._store)
-        self._had_owner_at = now
-        if self._progress not in {None, progress}:
-            self._moved_at = now
-        self._progress = progress
-        sweep_time = self._store.shared.max_bytes / SWEEP_BYTES_PER_SECOND
-        return now < min(self._deadline, self._moved_at + STALL_TIMEOUT + sweep_time)
+    def _hand_over(
+        self, machine: Shutdown, view: View, notice: Notice
+    ) -> Generator[float, None, int]:
+        ledger, began = self._runtime.recovery.ledger, monotonic()
+        cutoff = int(min(max(machine.cutoff * 1000, 1), 2**63))
+        if not ledger.cutoff:  # Siblings that stop together share these.
+            ledger.cut_partitions = ledger.unsent_entries = 0
+        if notice.is_final:
+            ledger.cutoff = cutoff
+        self._runtime.retire()
+        try:
+            while not machine.step(view, monotonic()):
+                yield POLL_INTERVAL
+        finally:
+            ledger.cutoff = 0
+        if notice.is_final:
+            self._warn_of_lost_entries(machine, monotonic() - began)
+        return max(machine.partitions_left, ledger.cut_partitions)
 
-    def finish(self, partitions_left: int) -> int:
-        """Warn of lost entries; return how many partitions did not move completely."""
-        self._ledger.cutoff = 0
-        cut = self._ledger.cut_partitions
-        entries = self._ledger.unsent_entries
-        if partitions_left:
-            entries += count_owned_entries(self._store)
-        if not self._stopping:
-            advice = ""
-        elif cut or (partitions_left and monotonic() >= self._deadline):
-            advice = "Give stop() more time."
-        elif partitions_left:
-            advice = "The other hosts stopped fetching; check that they are reachable."
-        else:
+    def _warn_of_lost_entries(self, machine: Shutdown, seconds: float) -> None:
+        ledger = self._runtime.recovery.ledger
+        entries = ledger.unsent_entries
+        if machine.partitions_left:
+            entries += count_owned_entries(self._runtime.store)
+        if ledger.cut_partitions or machine.outcome is Outcome.TIMED_OUT:
             advice = (
-                "They exceed max_value_bytes on the other hosts." if entries else ""
+                "Give stop() more time, or raise the server's graceful timeout, or "
+                "keep backups (replicas=1)."
             )
-        if advice:
+        elif machine.outcome is Outcome.STALLED:
+            advice = "The other hosts stopped fetching; check that they are reachable."
+        elif entries:
+            advice = "They exceed max_value_bytes on the other hosts."
+        else:
+            return
+        text = "Shutdown left about %d entries behind after %.1f s. %s"
+        _log.warning(text, entries, seconds, advice)
+
+    def _warn_of_stranded_entries(self) -> None:
+        runtime = self._runtime
+        is_clustered = runtime.config.seeds or runtime.has_met_host
+        if is_clustered and (entries := count_owned_entries(runtime.store)):
             _log.warning(
-                "Shutdown left about %d entries behind after %.1f s. %s",
+                "This host is stopping with about %d entries, and no other host is "
+                "there to take them over. They are lost unless it restarts with the "
+                "same shared memory within %.0f s (linger).",
                 entries,
-                monotonic() - self._started_at,
-                advice,
+                runtime.config.linger,
             )
-        return max(partitions_left, cut)

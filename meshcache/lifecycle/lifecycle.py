@@ -9,7 +9,7 @@ import atexit
 import os
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from enum import Enum
 from pathlib import Path
 from typing import Any, Final, Self, Unpack, final
@@ -23,17 +23,17 @@ from meshcache.config.timers import (
     CLOSE_TIMEOUT,
     EXIT_DELAY,
     JOB_LEAVE_TIMEOUT,
-    JOIN_TIMEOUT,
     LEAVE_TIMEOUT,
     LOG_TIMEOUT,
+    REPLACEMENT_TIMEOUT,
     STOP_TIMEOUT,
-    SUCCESSOR_TIMEOUT,
 )
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
 from meshcache.lifecycle.attached import Attached, Monitor
+from meshcache.lifecycle.draining import Drainer, HostView
 from meshcache.lifecycle.events import Events
 from meshcache.lifecycle.gateways import Gateways
 from meshcache.lifecycle.readiness import Readiness
@@ -52,6 +52,7 @@ from meshcache.lifecycle.servers import (
     warn_of_late_start,
     watcher,
 )
+from meshcache.lifecycle.shutdown import LEAVE_SHARE, Expect, Notice, Stage
 from meshcache.lifecycle.stats import environment, report
 from meshcache.lifecycle.stats.sections import add_deprecated_stats
 from meshcache.lifecycle.stats.totals import (
@@ -115,11 +116,12 @@ class _EarlyDrain:
                 left = min(STOP_TIMEOUT, timeout - EXIT_DELAY)
                 self._join = start_thread("drain", lambda: drain(max(0.0, left)))
 
-    def finish(self, timeout: float) -> bool:
-        """Start no handover from now on; return whether one has begun and ended."""
+    def finish(self, until: float) -> None:
+        """Start no handover from now on, and wait for one that has begun."""
         with self._lock:
             self._is_closed = True
-        return self._join is not None and self._join(timeout)
+        if self._join is not None:
+            self._join(max(0.0, until - monotonic()))
 
 
 class Lifecycle:
@@ -137,6 +139,7 @@ class Lifecycle:
         self._disabled = disabled(os.environ)
         self._lock = CooperativeLock()
         self._runner: Runner | None = None
+        self._drainer: Drainer | None = None
         self._stopped = False
         self._forked = False
         self._alone = self._is_leaving = False
@@ -259,6 +262,7 @@ class Lifecycle:
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
         runner.on_housekeeping = self._do_housekeeping
         runner.needs_housekeeping = self._needs_housekeeping
+        self._drainer = Drainer(runtime) if runner.has_sockets else None
         self._runner = runner
         if runner.has_sockets:
             self._gateways.open(self, self.config)
@@ -290,7 +294,7 @@ class Lifecycle:
             self._early_drain.poll(self._drain_before_exit)
         runner = self._runner
         is_due = is_uwsgi_master() and not self._is_leaving
-        if is_due and runner is not None and runner.has_successor:
+        if is_due and runner is not None and HostView(runner.runtime).has_replacement():
             self._is_leaving = True
             start_thread("leave", delay_forks()(self.renew))
         if (publisher := self._publisher) is not None:
@@ -344,7 +348,7 @@ class Lifecycle:
         """Publish the last counts, and return the runner for the caller to stop."""
         if self._publisher is not None:
             self._publisher.close()
-        runner, self._runner = self._runner, None
+        runner, self._runner, self._drainer = self._runner, None, None
         return runner
 
     def stats(self) -> dict[str, Any]:
@@ -432,28 +436,43 @@ class Lifecycle:
             how many of the 16,384 partitions were not handed over within *timeout*
             seconds; 0 if there is no other host.
         """
-        return self._drain(timeout, stopping=False)
+        return self._drain(Notice(deadline=monotonic() + timeout, is_final=False))
 
     @defer_logs()
-    def _drain(self, timeout: float, *, stopping: bool) -> int:
-        runner = self._runner
-        if runner is None:
+    def _drain(
+        self, notice: Notice, *, leaves: bool = False, until: Stage = Stage.LEAVE
+    ) -> int:
+        """Run `Drainer.run` in this thread."""
+        runtime, drainer = self._runtime, self._drainer
+        if runtime is not None and until is Stage.LEAVE:
+            self._readiness.mark_draining()
+        if runtime is None or drainer is None:
             return 0
-        self._readiness.mark_draining()
-        end = monotonic() + timeout
-        if stopping and is_server_stopping():
-            runner.await_workers(timeout / 2)
-        return runner.drain(max(0.0, end - monotonic()), stopping=stopping)
+        with closing(drainer.run(notice, leaves=leaves, until=until)) as pauses:
+            try:
+                while True:
+                    runtime.changes.wait(next(pauses))
+            except StopIteration as end:
+                return int(end.value)
 
     def _drain_before_exit(self, timeout: float) -> None:
-        runner, end = self._runner, monotonic() + timeout
-        if runner is not None and not runner.runtime.alone:
-            patience = 0.0 if is_told_to_stop() else min(SUCCESSOR_TIMEOUT, timeout / 4)
-            runner.await_successor(patience)
-            runner.await_new_host(0.0, min(JOIN_TIMEOUT, timeout / 4))
-            self._drain(max(EXIT_DELAY, end - monotonic()), stopping=True)
+        """Hand over, and stay a client for the requests that are still running."""
+        if (runtime := self._runtime) is not None and not runtime.alone:
+            self._drain(self._read_notice()._replace(deadline=monotonic() + timeout))
 
-    @defer_logs()
+    def _read_notice(self, *, is_told: bool = False) -> Notice:
+        """Return the notice for an exit that begins now."""
+        expects = Expect.LOADING_WORKER | Expect.NEW_HOST
+        if is_mod_wsgi():
+            expects = Expect.NOTHING
+        elif is_server_stopping():
+            expects = Expect.NEW_HOST | Expect.SIBLINGS_STOP
+        elif not (is_told or is_told_to_stop()):
+            expects |= Expect.NEW_WORKER
+        if not (self.config.seeds and watcher.is_worker(self._kind)):
+            expects &= ~Expect.NEW_HOST
+        return Notice(expects, monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
+
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
 
@@ -461,13 +480,15 @@ class Lifecycle:
         loaders are not awaited. Afterwards, reads run their loaders without caching and
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
-        end = monotonic() + timeout
+        expects = Expect.SIBLINGS_STOP if is_server_stopping() else Expect.NOTHING
+        return self._stop(Notice(expects, monotonic() + timeout))
+
+    @defer_logs()
+    def _stop(self, notice: Notice) -> int:
+        end, timeout = notice.deadline, max(0.0, notice.deadline - monotonic())
         flush_logs(min(LOG_TIMEOUT, timeout / 10))  # A handler may need the cache.
-        drained_by = end - min(LEAVE_TIMEOUT, timeout / 2)
-        self._early_drain.finish(drained_by - monotonic())
-        if (runner := self._runner) is not None:
-            runner.is_closing = True
-        left = self._drain(max(0.0, drained_by - monotonic()), stopping=True)
+        self._early_drain.finish(end - min(LEAVE_TIMEOUT, timeout * LEAVE_SHARE))
+        left = self._drain(notice, leaves=True)
         end = min(end, monotonic() + CLOSE_TIMEOUT)
         if self._publisher is not None:
             self._publisher.publish()  # The gateways' counters end with them.
@@ -482,8 +503,8 @@ class Lifecycle:
             _running.discard(self)
         if runner is not None and not (runner.stop(end - monotonic()) and ended):
             _log.warning(
-                "%r: a background thread did not end within %s s of stop(); it is a "
-                "daemon thread and will not delay the exit",
+                "%r: a background thread did not end within %.1f s of stop(); it is "
+                "a daemon thread and will not delay the exit",
                 self,
                 timeout,
             )
@@ -496,21 +517,14 @@ class Lifecycle:
 
         A worker that *is_told* to stop waits only for workers that have been started.
         """
-        runner, end = self._runner, monotonic() + SUCCESSOR_TIMEOUT + STOP_TIMEOUT
-        has_waited = self._early_drain.finish(STOP_TIMEOUT)
-        if is_mod_wsgi():
-            return STOP_TIMEOUT
-        if runner is not None and not has_waited and not is_server_stopping():
-            is_told = is_told or is_told_to_stop()
-            runner.await_successor(0.0 if is_told else SUCCESSOR_TIMEOUT)
-        if runner is not None and watcher.is_worker(self._kind):
-            patience = max(0.0, end - STOP_TIMEOUT - monotonic())
-            runner.await_new_host(patience, JOIN_TIMEOUT)
-        return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
+        notice = self._read_notice(is_told=is_told)
+        self._early_drain.finish(notice.deadline)
+        self._drain(notice, until=Stage.AWAIT_SIBLINGS)
+        return max(0.0, min(STOP_TIMEOUT, notice.deadline - monotonic()))
 
     def stop_at_exit(self, *, is_told: bool = False) -> None:
         """Stop at process exit, after giving a replacement worker time to start."""
-        self.stop(self.await_successor(is_told=is_told))
+        self._stop(self._read_notice(is_told=is_told))
 
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
         """Stop this node, and let its next use start it again, as a new member."""
@@ -526,7 +540,7 @@ class Lifecycle:
 
     def after_fork_in_child(self) -> None:
         """Detach from the parent's runtime; the next use starts a new one."""
-        runner, self._runner = self._runner, None
+        runner, self._runner, self._drainer = self._runner, None, None
         self._lock = CooperativeLock()
         self._readiness, self._early_drain = Readiness(), _EarlyDrain()
         self._publisher, self._worker_check_at = None, 0.0

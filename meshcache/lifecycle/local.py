@@ -109,10 +109,6 @@ class LocalRunner(Runner):
             "garbage": InvalidFrames().as_dict(),
         }
 
-    def drain(self, timeout: float, *, stopping: bool = False) -> int:
-        """Return 0: there is no other host."""
-        return 0
-
     def stop(self, timeout: float) -> bool:
         """End the threads and free the store; return False on timeout."""
         self._driver.stop()

@@ -1,4 +1,4 @@
-"""Run a node as a member of a cluster: its store, I/O thread, discovery and drain."""
+"""Run a node as a member of a cluster: its store, I/O thread and discovery."""
 
 from __future__ import annotations
 
@@ -7,42 +7,34 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Self, final
 
-from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
 from meshcache.config.config import copy_config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.config.timers import (
-    APACHE_WARNING_DELAY,
-    LOADING_TIMEOUT,
     SIBLING_TIMEOUT,
     SOCKET_CLOSE_TIMEOUT,
-    STALL_TIMEOUT,
     START_TIMEOUT,
     UNREACHABLE_TIMEOUT,
 )
 from meshcache.discovery.directory import Directories, NodeRecord
-from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.effects import Changed, Effect, Outbid
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
-from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.errors import ConfigError
-from meshcache.host.lingering import list_workers
 from meshcache.host.memory import GrowthAllowance
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.lifecycle.discovery import DiscoveryThread
-from meshcache.lifecycle.draining import Drain, warn_of_stranded_entries
 from meshcache.lifecycle.driver import Driver
-from meshcache.lifecycle.servers import is_mod_wsgi, watcher
+from meshcache.lifecycle.servers import watcher
 from meshcache.lifecycle.sockets import close_inherited
 from meshcache.lifecycle.stores import open_host_store, remove_stores_of_other_secrets
 from meshcache.lifecycle.wallclock import WallClock
 from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member, PortState, ProcessKind, State
-from meshcache.placement.forecast import have_room
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.runtime import (
     DEADLINE_GRACE,
@@ -53,15 +45,10 @@ from meshcache.runtime.runtime import (
     member_of,
 )
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
-from meshcache.store.headroom import estimate_max_share
 from meshcache.threads import is_patched, start_detached, start_thread
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.zeromq import ZmqTransport
 
-DRAIN_POLL_INTERVAL: Final = 0.02
-"""Seconds between checks of how many partitions are left to hand over."""
-
-WORKER_POLL_INTERVAL: Final = 0.1
 URGENCY_CHECK_INTERVAL: Final = 0.25
 
 _log = Logger("meshcache.members")
@@ -94,7 +81,6 @@ class ClusterRunner(Runner):
         self._startup: BaseException | None = None
         self._started = False
         self._moving = False
-        self._relieved = False
         self._started_at, self._unreached_at = monotonic(), NEVER
         self._checked: tuple[Member, ...] = ()
         self._clock = WallClock()
@@ -395,7 +381,7 @@ class ClusterRunner(Runner):
         if isinstance(event, Changed):
             self._stir_unless_routine(event.member)
         self._has_met_member = self._has_met_member or len(self.runtime.members()) > 1
-        if not self._discovery.has_met_host and not self.runtime.alone:
+        if not self._discovery.has_met_host and self.runtime.has_met_host:
             self._discovery.has_met_host = True
             self._transport.expect_clients()
         if isinstance(event, Outbid):
@@ -433,158 +419,11 @@ class ClusterRunner(Runner):
 
     # --- shutdown ----------------------------------------------------------------
 
-    def await_successor(self, timeout: float) -> None:
-        """Keep serving until another node of this host has joined.
-
-        A server may replace all its workers at once, which the last one must not
-        mistake for the host's shutdown. It waits *timeout* seconds if it has had
-        siblings lately, and for as long as a new worker is loading the application.
-        """
-        runtime = self.runtime
-        me, began = runtime.me, monotonic()
-        while me.weight and not runtime.alone and monotonic() < began + LOADING_TIMEOUT:
-            others = (m for m in runtime.members() if m.node_id != me.node_id)
-            siblings = [m for m in others if m.host_id == me.host_id]
-            stays = not self._retire()
-            self._relieved = stays and self.has_successor
-            is_expected = bool(siblings) and monotonic() < began + timeout
-            if self._relieved or not (is_expected or self._has_new_worker()):
-                return
-            runtime.changes.wait(WORKER_POLL_INTERVAL)
-
-    def await_new_host(self, timeout: float, join_timeout: float) -> None:
-        """Let a host's last process wait until other hosts have room for its entries.
-
-        A health check can pass a moment before the new host's node has joined. That
-        host takes its share first, because the others may lack room for both moves.
-        """
-        runtime, me = self.runtime, self.runtime.me
-        is_last = self._config.seeds and me.weight and self._retire()
-        if not is_last or self._relieved:
-            return
-        if runtime.is_restart:  # Its entries can be handed over only once they count.
-            end = monotonic() + timeout + join_timeout
-            while not count_owned_entries(runtime.store) and monotonic() < end:
-                if 1 not in runtime.recovery.ledger.find_dormant():
-                    break
-                runtime.changes.wait(WORKER_POLL_INTERVAL)
-        if not count_owned_entries(runtime.store):
-            return
-        share = estimate_max_share(runtime.store, monotonic())
-
-        def fits_others() -> bool:
-            others = [m for m in runtime.table.members if m.host_id != me.host_id]
-            return have_room(others, share / me.weight, self._config.replicas)
-
-        end = monotonic() + timeout + join_timeout
-        runtime.changes.wait_for(fits_others, timeout)
-        while fits_others() and monotonic() < end:
-            if runtime.complete or State.SUSPECT in {
-                m.state for m in runtime.members()
-            }:
-                return
-            runtime.changes.wait(WORKER_POLL_INTERVAL)
-
-    @property
-    def has_successor(self) -> bool:
-        """Whether another node of this host owns partitions, and is not stopping."""
-        return any(member.weight for member in self._list_staying())
-
-    def _has_new_worker(self) -> bool:
-        """Return whether the server has lately started a worker, after this node."""
-        limit = min(LOADING_TIMEOUT, monotonic() - self._started_at)
-        return any(age < limit for age in list_workers().values())
-
-    def await_workers(self, timeout: float) -> None:
-        """Wait until the server's other workers stop, so that all wait in `drain`."""
-        runtime, handle, end = self.runtime, self._handle, monotonic() + timeout
-        while not runtime.alone and not self._retire() and monotonic() < end:
-            if list_workers().keys().isdisjoint(handle.list_staying()):
-                return
-            runtime.changes.wait(WORKER_POLL_INTERVAL)
-
-    def drain(self, timeout: float, *, stopping: bool = False) -> int:
-        """Hand this host's partitions over, if this is its last process.
-
-        Returns:
-            the number of partitions that were left when *timeout* passed or the
-            handover stalled.
-        """
-        runtime = self.runtime
-        last = self._retire() and not self._relieved
-        if runtime.alone:
-            if (
-                last
-                and stopping
-                and (self._config.seeds or self._discovery.has_met_host)
-            ):
-                warn_of_stranded_entries(runtime.store, self._config.linger)
-            return 0
-        started = monotonic()
-        if not last:
-            self._meet_siblings(started + timeout)
-            last = self._retire() and not self._relieved
-        is_quiet = self.is_closing and not last  # Its leave follows, and says it all.
-        if not (
-            is_quiet and is_dispensable(runtime.me, self._list_staying(), time_ns())
-        ):
-            self._driver.post(Engine.retire)
-        if not last:
-            return 0
-        drain = Drain(
-            runtime.store,
-            runtime.recovery.ledger,
-            timeout - (monotonic() - started),
-            stopping=stopping,
-        )
-        is_at_risk = stopping and is_mod_wsgi() and not self._config.replicas
-        drain.warn_at = started + APACHE_WARNING_DELAY if is_at_risk else NEVER
-        while True:
-            left, kept = runtime.remaining, runtime.backups_left
-            if (left or kept) and not self._retire():
-                # A new process has started, so the host keeps its data.
-                self._meet_siblings(started + timeout)
-                return drain.finish(0)
-            if not drain.should_wait(left + kept, is_alone=runtime.alone):
-                break
-            runtime.changes.wait(DRAIN_POLL_INTERVAL)
-        if stopping and not left and self._retire():
-            warn_of_stranded_entries(runtime.store, self._config.linger)
-        return drain.finish(left)
-
-    def _meet_siblings(self, deadline: float) -> None:
-        """Wait for the node of a process that has opened the store only just now.
-
-        If this node left first, the other hosts would take over partitions that the new
-        one serves too.
-        """
-        end = min(deadline, monotonic() + STALL_TIMEOUT)
-        while not self._config.observer and monotonic() < end and not self._retire():
-            staying = self._list_staying()
-            is_known = len(staying) >= len(self._handle.list_staying())
-            if is_known or any(member.weight for member in staying):
-                return
-            self.runtime.changes.wait(DRAIN_POLL_INTERVAL)
-
-    def _retire(self) -> bool:
-        """Mark this process as shutting down; return whether it is the last one."""
-        return self._handle.retire(self.runtime.me.epoch)
-
-    def _list_staying(self) -> list[Member]:
-        """Return the other nodes of this host that have not begun to shut down."""
-        me = self.runtime.me
-        return [
-            member
-            for member in self.runtime.members()
-            if member.host_id == me.host_id and member.node_id != me.node_id
-            if member.state <= State.SUSPECT
-            if not self._handle.has_retired(member.epoch)
-        ]
-
     def stop(self, timeout: float) -> bool:
         """Announce the leave and stop the threads; return False on timeout."""
         end = monotonic() + timeout + SOCKET_CLOSE_TIMEOUT
-        if self.runtime.recovery.outbox.has_undelivered and self._retire():
+        outbox, epoch = self.runtime.recovery.outbox, self.runtime.me.epoch
+        if outbox.has_undelivered and self._handle.retire(epoch):
             self._hand_over_outbox(timeout)
         else:
             self._warn_of_unreached_seeds()

@@ -104,8 +104,6 @@ class Runner(Protocol):
     needs_housekeeping: Callable[[], bool]
     """Returns whether that must be frequent for now. It must not block."""
     has_sockets: bool
-    is_closing: bool = False
-    """Whether `stop` follows the next `drain` at once."""
     leave_timeout: float = NEVER
 
     def begin_serving(self) -> None:
@@ -117,28 +115,8 @@ class Runner(Protocol):
         """Whether this host is alone, perhaps only because DNS is behind."""
         return False
 
-    @property
-    def has_successor(self) -> bool:
-        """Whether another node of this host owns partitions, and is not stopping."""
-        return False
-
-    def await_new_host(self, timeout: float, join_timeout: float) -> None:
-        """Wait until other hosts have room for the entries of a host that stops."""
-        return
-
-    def await_workers(self, timeout: float) -> None:
-        """Wait until the server's other workers stop."""
-        return
-
     def stats(self) -> dict[str, Any]:
         """Return the runtime's counters, and those of the transport."""
-
-    def await_successor(self, timeout: float) -> None:
-        """Keep serving until a process that replaces this one has joined."""
-        return
-
-    def drain(self, timeout: float, *, stopping: bool = False) -> int:
-        """Hand this host's partitions over; return how many were left."""
 
     def stop(self, timeout: float) -> bool:
         """End the threads and leave the store; return False on timeout."""
@@ -178,6 +156,7 @@ class Runtime:
         upstreams: the node to read from on each other host.
         outages: the current one, for each `outage_timeout` that calls have.
         table_changed_at: when partitions last changed owners, which ends all outages.
+        has_met_host: whether the node has ever known a member on another host.
         is_restart: whether the node has started on a store with unchecked entries.
         client: the compiled client, if there is one and there are *connections*.
     """
@@ -217,6 +196,7 @@ class Runtime:
         self.outages: Final[dict[float, Outage]] = {}
         self.table_changed_at = -NEVER
         self.unanswered_logged_at = -NEVER
+        self.has_met_host = False
         self.retries: Final = RetryQueues()
         self.calls: Final = CallLog()
         self.started_at: Final = engine.started_at
@@ -246,6 +226,7 @@ class Runtime:
         """Log a change of the members or the table, and wake those who wait for one."""
         # Publish a snapshot: other threads must not see the roster mid-update.
         self._members = self._engine.members()
+        self.has_met_host = self.has_met_host or not self.alone
         if isinstance(event, Changed):
             log_change(self.me, event)
         elif isinstance(event, TableChanged):
@@ -542,6 +523,10 @@ class Runtime:
         for _ in range(2):  # Again for timers that the first tick has set.
             self._driver.post(lambda engine, now: engine.tick(now))
         self._query_engine(lambda _engine: 0)
+
+    def retire(self) -> None:
+        """Announce weight 0. The host drains once all its nodes have done so."""
+        self._driver.post(Engine.retire)
 
     def end_probation(self) -> None:
         """Make the node take partitions, and wait until it has; see `Probation`."""

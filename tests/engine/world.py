@@ -25,6 +25,7 @@ from unittest.mock import patch
 
 from meshcache import Cache, clock
 from meshcache.config import Config
+from meshcache.config.timers import STOP_TIMEOUT
 from meshcache.engine.cluster.calm import REST_DELAY
 from meshcache.engine.effects import (
     Changed,
@@ -35,10 +36,12 @@ from meshcache.engine.effects import (
     TableChanged,
 )
 from meshcache.engine.engine import Engine
+from meshcache.engine.ops import HandOverOutbox
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
-from meshcache.lifecycle.draining import OWNER_TIMEOUT, STALL_TIMEOUT
+from meshcache.lifecycle.draining import Drainer, HostView
+from meshcache.lifecycle.shutdown import Expect, Notice
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, PortState, ProcessKind, make_location, make_node_id
 from meshcache.operations import invalidations, shielding, steps, writes
@@ -176,6 +179,29 @@ class _Driver:
         return True
 
 
+class _Handle:
+    """A host's store, with simulated processes in its table of users."""
+
+    def __init__(self, world: World, host: str) -> None:
+        self._world, self._host, self._handle = world, host, world.places[host]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._handle, name)
+
+    def retire(self, epoch: int) -> bool:
+        self._world.retired.add(epoch)
+        return not self.list_staying()
+
+    def has_retired(self, epoch: int) -> bool:
+        return epoch in self._world.retired
+
+    def list_seats(self) -> list[Seat]:
+        return [s for s in self._world.simulator.running() if s.host == self._host]
+
+    def list_staying(self) -> list[int]:
+        return [s.life for s in self.list_seats() if not self.has_retired(s.me.epoch)]
+
+
 @dataclass
 class Loader:
     """A loader that reads *origin* when it starts, and then takes some seconds."""
@@ -200,6 +226,8 @@ class World:
         lazy_hosts: hosts whose nodes were started by the use of a cache.
         python_hosts: hosts whose callers lack the compiled client.
         closed_ports: hosts whose data ports refuse connections.
+        loading_since: when a host's server started a worker that has no node yet.
+        retired: the epochs of the nodes that have begun to stop.
         requests: how many direct requests of each kind were sent.
         incidents: what the nodes of each host have logged.
     """
@@ -222,6 +250,8 @@ class World:
         self.lazy_hosts: set[str] = set()
         self.python_hosts: set[str] = set()
         self.closed_ports: set[str] = set()
+        self.loading_since: dict[str, float] = {}
+        self.retired: set[int] = set()
         self.requests: Counter[int] = Counter()
         self.incidents: dict[str, list[Incident]] = {}
         self._waiting: dict[object, Callable[[Any], None]] = {}
@@ -388,47 +418,51 @@ class World:
         self.find_each_other()
         return seats
 
-    def drain_host(self, host: str, seats: Sequence[Seat] = ()) -> None:
-        """Begin a graceful shutdown, which waits for the handover as `stop()` does."""
-        seats = seats or [s for s in self.simulator.running() if s.host == host]
-        ledger, give_up_at = (
-            self.runtime(seats[0]).recovery.ledger,
-            self.simulator.now + STALL_TIMEOUT,
-        )
-        progress, had_owner_at = ledger.sent_at, self.simulator.now
+    def drain_host(self, host: str, seats: Sequence[Seat] = (), **notice: Any) -> None:
+        """Begin to stop the nodes of a host; see `stop_worker`."""
+        for seat in seats or [s for s in self.simulator.running() if s.host == host]:
+            self.stop_worker(seat, **notice)
 
-        def poll() -> None:
-            nonlocal progress, give_up_at, had_owner_at
-            if progress != ledger.sent_at:
-                progress, give_up_at = (
-                    ledger.sent_at,
-                    self.simulator.now + STALL_TIMEOUT,
-                )
-            remaining = seats[0].machine.remaining or seats[0].machine.backups_left
-            had_owner_at = self.simulator.now if remaining else had_owner_at
-            is_early = self.simulator.now < had_owner_at + OWNER_TIMEOUT
-            is_busy = remaining or (self.held(host) and is_early)
-            if is_busy and self.simulator.now < give_up_at:
-                self.simulator.after(0.002, poll)
-                return
-            for seat in self.simulator.running():  # A fault may have killed some.
-                if seat in seats:
-                    self.simulator.leave(seat.index)
+    def stop_worker(
+        self,
+        seat: Seat,
+        expects: Expect = Expect.NOTHING,
+        timeout: float = STOP_TIMEOUT,
+    ) -> list[int]:
+        """Begin production's stop. The list gets the number of partitions left."""
 
-        for seat in seats:
-            self._apply(seat, seat.machine.retire(self._now(seat)))
-        self.simulator.after(0.002, poll)
+        def list_workers() -> dict[int, float]:
+            now, loading = self.simulator.now, self.loading_since.get(seat.host)
+            ages = {} if loading is None else {0: now - loading}
+            others = (s for s in runtime.handle.list_seats() if s is not seat)
+            return ages | {s.life: self._now(s) - s.machine.started_at for s in others}
+
+        def stop(_seat: Seat) -> Generator[Any, Any, int]:
+            if seat.paused_until:
+                yield 0.0
+            drainer = Drainer(runtime, partial(HostView, list_workers=list_workers))
+            notice = Notice(expects, self._now(seat) + timeout)
+            left = yield from drainer.run(notice, leaves=True)
+            outbox = runtime.recovery.outbox
+            if outbox.has_undelivered and runtime.handle.retire(seat.me.epoch):
+                yield HandOverOutbox()
+            runtime._driver.post(Engine.leave)
+            return left
+
+        runtime = self.runtime(seat)
+        return self.begin(seat.index, stop)
 
     # --- what applications do -----------------------------------------------------
 
     def runtime(self, seat: Seat) -> Runtime:
         if seat not in self._runtimes:
-            handle, driver = self.places[seat.host], _Driver(self, seat)
+            handle, driver = _Handle(self, seat.host), _Driver(self, seat)
             unused = Connections(Keyring(None), 0, lambda _: b"", lambda: False)
             self._runtimes[seat] = Runtime(
                 self.config, handle, seat.machine, lambda _: driver, connections=unused
             )
             self._runtimes[seat].connections.resume = _resume
+            self._runtimes[seat]._query_engine = lambda read: read(seat.machine)
             if seat.host in self.python_hosts:
                 self._runtimes[seat].client = None
         return self._runtimes[seat]

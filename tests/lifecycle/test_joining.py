@@ -15,7 +15,7 @@ import pytest
 
 from meshcache import Cache, Node, PeerUnavailable, State
 from meshcache.engine.cluster import joining
-from meshcache.lifecycle import draining
+from meshcache.lifecycle import shutdown
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -183,7 +183,7 @@ def test_a_worker_does_not_rely_on_a_sibling_that_is_stopping_too(reload, at_exi
 
 
 def test_last_owner_hands_over_to_a_host_on_probation(make_host, monkeypatch):
-    monkeypatch.setattr(draining, "OWNER_TIMEOUT", 30.0)
+    monkeypatch.setattr(shutdown, "OWNER_TIMEOUT", 30.0)
     old, values = make_host().start(), {key: key for key in range(100)}
     Cache("c", node=old).set_many(values)
     cache = Cache("c", node=make_host(seeds=old.me.address), near_ttl=0)

@@ -27,6 +27,8 @@ SOURCES = (
     "engine/partitions/**/*.py",
     "engine/recovery/**/*.py",
     "engine/replication/**/*.py",
+    "lifecycle/draining.py",
+    "lifecycle/shutdown.py",
     "membership/machine.py",
     "membership/view.py",
     "memoized/identity/**/*.py",

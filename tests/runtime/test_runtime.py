@@ -199,7 +199,7 @@ def test_a_stalled_io_thread_does_not_pass_for_a_finished_handover(
     values = {number: number for number in range(200)}
     leaver.cache("users").set_many(values)
     monkeypatch.setattr("meshcache.runtime.runtime.DEADLINE_GRACE", 0.05)
-    monkeypatch.setattr("meshcache.lifecycle.draining.OWNER_TIMEOUT", 0.05)
+    monkeypatch.setattr("meshcache.lifecycle.shutdown.OWNER_TIMEOUT", 0.05)
 
     with ThreadPoolExecutor(1) as pool, stalled_io_thread(leaver):
         stopped = pool.submit(leaver.stop)

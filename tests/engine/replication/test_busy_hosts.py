@@ -61,8 +61,7 @@ class Deploy:
     def stop_worker(self, seat):
         while seat.paused_until:
             self.work(0.05)
-        self.mesh._apply(seat, seat.machine.retire(self.mesh._now(seat)))
-        self.simulator.leave(seat.index)
+        self.mesh.stop_worker(seat)
         self.stopped.add(seat.index)
 
     def join(self):

@@ -6,7 +6,6 @@ import pytest
 
 from meshcache.engine.replication import follower
 from meshcache.hashing import partition_of
-from meshcache.lifecycle.draining import Drain
 from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import KEYS, join, some_copied, values
 
@@ -62,18 +61,17 @@ def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
     for key in deleted, *hot:
         mesh.do(0, mesh.read, key)
     manager = mesh.simulator.seats[0].machine._manager
-    drain = Drain(manager.store, manager.recovery.ledger, 1e9, stopping=True)
-    is_drained = retire(mesh, 0)
+    left = mesh.stop_worker(mesh.simulator.seats[0])
     mesh.simulator.advance_until(
         lambda: stat(mesh, 1, "entries_arrived") > 30, within=10.0, every=0.001
     )
     mesh.do(0, mesh.write, deleted, b"", Verb.DELETE)
     manager.recovery.ledger.cutoff = 1
-    mesh.simulator.advance_until(is_drained, within=10.0)
+    mesh.simulator.advance_until(lambda: left, within=10.0)
 
     assert {VALUE} == {mesh.do(1, mesh.read, key) for key in hot}
     assert mesh.do(1, mesh.read, deleted) is None
-    assert drain.finish(0) > 0
+    assert left[0] > 0
     (warning,) = caplog.records
     assert values(mesh, 1).count(None) == pytest.approx(warning.args[0], abs=2)
 
