@@ -48,7 +48,7 @@ from meshcache.lifecycle.lifecycle import (
     running,
 )
 from meshcache.lifecycle.readiness import has_joined, is_settled
-from meshcache.lifecycle.servers import is_uwsgi_master
+from meshcache.lifecycle.servers.uwsgi import is_uwsgi_master
 from meshcache.memoized.monitor import FunctionMonitor
 from meshcache.model import Member, NodeId, State
 from meshcache.operations.entry import find_stored

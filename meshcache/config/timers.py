@@ -120,7 +120,7 @@ PROBATION_SECONDS: Final = 10.0
 
 # --- A stop --------------------------------------------------------------------------
 
-EXIT_DELAY: Final = 1.0
+EXIT_DELAY: Final = 0.5
 """For a stopping server to exit, before the handover begins without it."""
 
 REPLACEMENT_TIMEOUT: Final = 3.0
@@ -158,6 +158,3 @@ SOCKET_CLOSE_TIMEOUT: Final = 1.0
 
 LOG_TIMEOUT: Final = 1.0
 """For the log handlers, before and after a shutdown."""
-
-KILL_MARGIN: Final = 2.0
-"""By how much a handover must end before gunicorn's graceful timeout."""

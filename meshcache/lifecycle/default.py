@@ -28,10 +28,10 @@ from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.lifecycle.attached import Attached
 from meshcache.lifecycle.lifecycle import Lifecycle, stop_before_sigterm
-from meshcache.lifecycle.servers import (
+from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
+from meshcache.lifecycle.servers.workers import (
     IsServing,
     has_network_settings,
-    stop_with_uvicorn,
     warn_of_abrupt_stop,
     watch_server,
     watcher,

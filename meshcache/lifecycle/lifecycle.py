@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from enum import Enum
@@ -30,6 +29,7 @@ from meshcache.config.timers import (
 )
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
+from meshcache.engine.replication.progress import measure_live_bytes
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
 from meshcache.lifecycle.attached import Attached, Monitor
@@ -38,17 +38,18 @@ from meshcache.lifecycle.events import Events
 from meshcache.lifecycle.gateways import Gateways
 from meshcache.lifecycle.readiness import Readiness
 from meshcache.lifecycle.runners import create_runner
-from meshcache.lifecycle.servers import (
-    find_time_to_stop,
+from meshcache.lifecycle.servers.apache import warn_of_large_cache
+from meshcache.lifecycle.servers.notices import (
     follow_server,
-    hold_off_sigterm,
-    is_loading_worker,
-    is_mod_wsgi,
     is_server_stopping,
-    is_told_to_stop,
-    is_uwsgi_master,
+    read_notice,
+)
+from meshcache.lifecycle.servers.signals import hold_off_sigterm
+from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
+from meshcache.lifecycle.servers.uwsgi import is_uwsgi_master
+from meshcache.lifecycle.servers.workers import (
+    is_loading_worker,
     is_worker,
-    stop_with_uvicorn,
     warn_of_late_start,
     watcher,
 )
@@ -98,23 +99,21 @@ class _EarlyDrain:
 
     def __init__(self) -> None:
         self._lock = allocate_lock()
-        self._due_at = self._polled_at = NEVER
+        self._due_at = NEVER
         self._join: Callable[[float], bool] | None = None
         self._is_closed = False
 
-    def poll(self, drain: Callable[[float], None]) -> None:
+    def poll(self, drain: Callable[[], None]) -> None:
         """Call *drain* in a thread if the server was told to stop and lingers."""
-        before, self._polled_at = self._polled_at, monotonic()
-        if self._is_closed or (timeout := find_time_to_stop()) is None:
+        if self._is_closed or not is_server_stopping():
             return
-        # After a doze, the signal may be a whole heartbeat old.
-        delay = EXIT_DELAY / 2 if self._polled_at > before + EXIT_DELAY else EXIT_DELAY
-        self._due_at = min(self._due_at, monotonic() + delay)
+        if self._due_at == NEVER:
+            has_time = read_notice().deadline > monotonic() + CLOSE_TIMEOUT
+            self._due_at = monotonic() + (EXIT_DELAY if has_time else 0.0)
         with self._lock:
             if monotonic() >= self._due_at and not self._is_closed:
                 self._is_closed = True
-                left = min(STOP_TIMEOUT, timeout - EXIT_DELAY)
-                self._join = start_thread("drain", lambda: drain(max(0.0, left)))
+                self._join = start_thread("drain", drain)
 
     def finish(self, until: float) -> None:
         """Start no handover from now on, and wait for one that has begun."""
@@ -267,7 +266,8 @@ class Lifecycle:
         if runner.has_sockets:
             self._gateways.open(self, self.config)
         _running.add(self)
-        _stop_before_exit()
+        follow_server(stop=_stop_all, stop_job=_stop_after_job, drain=_drain_all)
+        stop_with_uvicorn(stop_before_sigterm)
 
     def _needs_housekeeping(self) -> bool:
         """Return whether something waits for it, such as a server that stops."""
@@ -277,7 +277,7 @@ class Lifecycle:
         is_due |= self._monitor is not None and self._monitor.has_retries()
         if (runtime := self._runtime) is not None:
             is_due |= bool(runtime.upstreams.reachability.broken)
-        return is_due or self._has_new_check or find_time_to_stop() is not None
+        return is_server_stopping() or is_due or self._has_new_check
 
     def _do_housekeeping(self) -> None:
         self._has_new_check = False
@@ -291,6 +291,8 @@ class Lifecycle:
             self._cpu.poll(now := monotonic())
             if runtime.me.weight and not runtime.alone:
                 self._incidents.check_cpu(self._cpu.list_shortages(now), now)
+                if runtime.store.shared.host_count > 1 and not runtime.has_backups:
+                    warn_of_large_cache(lambda: measure_live_bytes(runtime.store))
             self._early_drain.poll(self._drain_before_exit)
         runner = self._runner
         is_due = is_uwsgi_master() and not self._is_leaving
@@ -455,23 +457,17 @@ class Lifecycle:
             except StopIteration as end:
                 return int(end.value)
 
-    def _drain_before_exit(self, timeout: float) -> None:
+    def _drain_before_exit(self) -> None:
         """Hand over, and stay a client for the requests that are still running."""
         if (runtime := self._runtime) is not None and not runtime.alone:
-            self._drain(self._read_notice()._replace(deadline=monotonic() + timeout))
+            self._drain(self._read_notice())
 
     def _read_notice(self, *, is_told: bool = False) -> Notice:
         """Return the notice for an exit that begins now."""
-        expects = Expect.LOADING_WORKER | Expect.NEW_HOST
-        if is_mod_wsgi():
-            expects = Expect.NOTHING
-        elif is_server_stopping():
-            expects = Expect.NEW_HOST | Expect.SIBLINGS_STOP
-        elif not (is_told or is_told_to_stop()):
-            expects |= Expect.NEW_WORKER
+        notice = read_notice(is_told=is_told)
         if not (self.config.seeds and watcher.is_worker(self._kind)):
-            expects &= ~Expect.NEW_HOST
-        return Notice(expects, monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
+            notice = notice._replace(expects=notice.expects & ~Expect.NEW_HOST)
+        return notice.limit(monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
@@ -480,8 +476,7 @@ class Lifecycle:
         loaders are not awaited. Afterwards, reads run their loaders without caching and
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
-        expects = Expect.SIBLINGS_STOP if is_server_stopping() else Expect.NOTHING
-        return self._stop(Notice(expects, monotonic() + timeout))
+        return self._stop(read_notice(is_exit=False).limit(monotonic() + timeout))
 
     @defer_logs()
     def _stop(self, notice: Notice) -> int:
@@ -610,12 +605,18 @@ def running() -> list[Lifecycle]:
 
 
 @atexit.register
-def _stop_all(*, is_told: bool = False) -> None:
+def _stop_all() -> None:
     """Leave gracefully at exit, so that peers need not detect a failure."""
     for node in list(_running):
         with hold_off_sigterm():
-            node.stop_at_exit(is_told=is_told)
+            node.stop_at_exit()
     finish_logs()
+
+
+def _drain_all() -> None:
+    for node in list(_running):
+        node._drain_before_exit()  # noqa: SLF001
+    flush_logs()
 
 
 def _stop_after_job() -> None:
@@ -632,30 +633,8 @@ def stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
     The application's handler may end the process at once, or let it go on using caches.
     """
     if is_fatal:
-        _stop_all(is_told=True)
+        _stop_all()
     for node in list(_running):
         if (runtime := node._runtime) is not None and not runtime.alone:  # noqa: SLF001
             with hold_off_sigterm():
-                node.renew(node.await_successor(is_told=True))
-
-
-def _stop_before_exit() -> None:
-    """Leave gracefully under uvicorn and in children of `multiprocessing` or Celery.
-
-    Those end with `os._exit`, which skips `atexit`. The former run finalizers first,
-    and the latter send a Celery signal.
-    """
-    follow_server(_stop_after_job)
-    stop_with_uvicorn(stop_before_sigterm)
-    is_server_stopping()  # If it will not be able to tell, it says so now.
-    for name in ("multiprocessing.util", "billiard.util"):
-        util = sys.modules.get(name)
-        if util is not None:
-            util.Finalize(None, _stop_all, exitpriority=0)
-    signals = sys.modules.get("celery.signals")
-    if signals is not None:
-        signals.worker_process_shutdown.connect(_stop_with_celery, weak=False)
-
-
-def _stop_with_celery(**_: object) -> None:
-    _stop_all()
+                node.renew(node.await_successor())

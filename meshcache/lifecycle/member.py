@@ -29,7 +29,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.lifecycle.discovery import DiscoveryThread
 from meshcache.lifecycle.driver import Driver
-from meshcache.lifecycle.servers import watcher
+from meshcache.lifecycle.servers.workers import watcher
 from meshcache.lifecycle.sockets import close_inherited
 from meshcache.lifecycle.stores import open_host_store, remove_stores_of_other_secrets
 from meshcache.lifecycle.wallclock import WallClock

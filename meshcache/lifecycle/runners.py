@@ -12,7 +12,7 @@ from meshcache import native
 from meshcache.config import Config
 from meshcache.host.locks import SUPPORTED
 from meshcache.lifecycle.local import LocalRunner
-from meshcache.lifecycle.servers import has_sub_interpreters
+from meshcache.lifecycle.servers.workers import has_sub_interpreters
 from meshcache.logs import Logger
 from meshcache.model import ProcessKind
 from meshcache.runtime.runtime import EventCallback, Runner, StoreChanged

@@ -66,6 +66,13 @@ class Expect(Flag):
     """All workers are stopping, and the first exit would end the others."""
 
 
+TOLD: Final = Expect.LOADING_WORKER | Expect.NEW_HOST
+"""The server has told this worker to stop. For a reload, it starts new ones first."""
+RECYCLED: Final = Expect.NEW_WORKER | Expect.LOADING_WORKER
+"""The server goes on, and replaces each of its other workers that exits."""
+UNEXPLAINED: Final = TOLD | RECYCLED
+
+
 class Notice(NamedTuple):
     """What is known of a stop.
 
@@ -78,6 +85,10 @@ class Notice(NamedTuple):
     expects: Expect = Expect.NOTHING
     deadline: float = NEVER
     is_final: bool = True
+
+    def limit(self, deadline: float) -> Notice:
+        """Return this notice with a deadline that is no later than the given one."""
+        return self._replace(deadline=min(self.deadline, deadline))
 
 
 class Stage(Enum):

@@ -20,7 +20,7 @@ from meshcache import Cache, Node, PeerUnavailable, clock
 from meshcache.engine.cluster import joining
 from meshcache.host import founding, memory, resize, seals
 from meshcache.host.stores import remove_idle_stores
-from meshcache.lifecycle.servers import watcher
+from meshcache.lifecycle.servers.workers import watcher
 from meshcache.lifecycle.stores import open_host_store
 
 pytestmark = pytest.mark.slow

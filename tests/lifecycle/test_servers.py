@@ -8,12 +8,12 @@ import sys
 
 import pytest
 
-from meshcache.lifecycle.servers import is_serving
+from meshcache.lifecycle.servers.workers import is_serving
 
 # Freeing a `threading.local` takes the lock that `sys._current_frames` holds.
 COLLECT_AT_EACH_ALLOCATION = """
 import faulthandler, gc, threading
-from meshcache.lifecycle.servers import is_serving
+from meshcache.lifecycle.servers.workers import is_serving
 
 faulthandler.dump_traceback_later(20, exit=True)
 for allocations in range(1, 60):

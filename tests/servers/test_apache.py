@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import stat
 import sys
 import sysconfig
@@ -55,6 +56,17 @@ WSGIRestrictEmbedded On
 WSGIDaemonProcess shop processes={processes} home={home} python-path={path}
 """
 SITE = "WSGIScriptAlias {} {} process-group=shop application-group={}\n"
+EXTRA_PAGES = """
+import meshcache, os, sys, time
+
+def application(environ, start_response, site=application):
+    if environ["PATH_INFO"] == "/export":
+        print("exporting", file=sys.stderr, flush=True)
+        time.sleep(60)
+    if environ["PATH_INFO"] == "/fill":
+        meshcache.Cache("pages").set_many({n: os.urandom(20_000) for n in range(2500)})
+    return site(environ, start_response)
+"""
 SMALL_SITE = """
 import json, meshcache
 
@@ -145,7 +157,9 @@ class Host:
 def two_hosts(shop, public, free_port, until):
     """Two hosts of a Django site, and the browsers of its visitors."""
     pytest.importorskip("django")
-    sites = [("/", (shop.at / "session_site.py").read_text(), "%{GLOBAL}")]
+    sites = [
+        ("/", (shop.at / "session_site.py").read_text() + EXTRA_PAGES, "%{GLOBAL}")
+    ]
     seeds = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     shop.environ |= {
         "MESHCACHE_SEEDS": ",".join(seeds),
@@ -178,8 +192,22 @@ def test_sessions_survive_a_graceful_reload_of_all_hosts(shop, two_hosts, until)
     assert VISITORS == kept, (shop.at / "server.log").read_text()
 
 
-def test_a_stopping_host_hands_its_sessions_over(shop, two_hosts):
+def test_a_host_says_beforehand_that_its_cache_needs_backups(shop, two_hosts, until):
+    ((host, _), _), log = two_hosts, shop.at / "server.log"
+    assert "Keep backups" not in log.read_text()
+
+    host.get("fill")
+
+    until(lambda: "Keep backups" in log.read_text(), PATIENCE)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_stopping_host_hands_its_sessions_over(shop, two_hosts, until, is_busy):
     (staying, stopping), browsers = two_hosts
+    if is_busy:
+        with socket.create_connection(("127.0.0.1", stopping.port)) as request:
+            request.sendall(b"GET /export HTTP/1.1\r\nHost: shop\r\n\r\n")
+            until(lambda: "exporting" in (shop.at / "server.log").read_text(), PATIENCE)
 
     assert [] == stopping.server.stop()
 

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import http.client
+import re
 import shlex
 import signal
 import socket
 import sys
+import time
 import urllib.request
 from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from meshcache import Cache, Node, State
+from meshcache.engine.replication import follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -288,7 +291,7 @@ def test_old_worker_serves_until_a_slow_one_has_loaded(shop, address, other, unt
         "time.sleep(5 * os.path.exists('reloaded'))\n"
         "from quiet_app import wsgi\n"
     )
-    command = f"gunicorn --bind 127.0.0.1:{shop.port} slow:wsgi"
+    command = f"gunicorn --bind 127.0.0.1:{shop.port} --graceful-timeout 3 slow:wsgi"
     server = shop.start(command.split(), STYLE="django")
     until(lambda: is_listening(address), 90)
     until(lambda: count_owners(other) == 2 and other.settled, 90)
@@ -399,3 +402,88 @@ def test_a_worker_that_is_stopped_before_its_node_starts_hands_over(shop, other,
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
     assert {1: 1, 2: 2} == Cache("things", node=other).get_many([1, 2]), read_log(shop)
+
+
+UVICORN_WORKER = "-k uvicorn_worker.UvicornWorker quiet_app:asgi"
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        pytest.param(("quiet_app:wsgi", "flask", False), id="exit"),
+        pytest.param((UVICORN_WORKER, "memoize", False), id="uvicorn"),
+        pytest.param((UVICORN_WORKER, "memoize", True), id="slow-request"),
+        pytest.param((UVICORN_WORKER, "fastapi", False), id="lifespan"),
+    ],
+)
+def test_a_short_graceful_timeout_keeps_the_sessions_that_were_read(
+    shop, other, until, monkeypatch, row
+):
+    application, style, is_busy = row
+    command = f"gunicorn --bind 127.0.0.1:{shop.port} --graceful-timeout 8"
+    server = shop.start(f"{command} {application}".split(), STYLE=style)
+    until(lambda: is_listening(shop.environ["MESHCACHE_BIND"]), 90)
+    until(lambda: count_owners(other) == 2 and other.settled, 90)
+    things, cold = fill(other), dict.fromkeys(range(1000, 21_000), bytes(500))
+    assert [] == things.set_many(cold)
+    things.get_many(KEYS)
+    # A slow link: on any machine, all entries would take over 12 s.
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 2000)
+    monkeypatch.setattr(follower, "MIN_BATCH_BYTES", 2000)
+    monkeypatch.setattr(follower.FlowControl, "charge", lambda *_: time.sleep(0.005))
+
+    with socket.socket() as request:
+        if is_busy:
+            request.connect(("127.0.0.1", shop.port))
+            request.sendall(b"GET /600 HTTP/1.1\r\nHost: shop\r\n\r\n")
+            until((shop.at / "requested").exists, 60)
+        server.stop()
+
+    until(lambda: count_owners(other) == 1 and other.settled, 60)
+    assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
+    (counted,) = re.findall(r"left about (\d+) entries", read_log(shop))
+    lost = len(cold) - len(things.get_many(cold))
+    assert 0 < lost == pytest.approx(int(counted), rel=0.1)
+
+
+PATIENT = """
+import os, meshcache.lifecycle.shutdown as shutdown
+shutdown.REPLACEMENT_TIMEOUT = shutdown.WAIT_SHARE = 600
+import meshcache, quiet_app
+from quiet_app import asgi, wsgi
+
+def count_things():
+    meshcache.start().cache("things").set(os.getpid(), "kept")
+    return str(os.getpid())
+
+quiet_app.count_things = count_things
+"""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "gunicorn --bind {} --timeout 600 patient:wsgi",
+        "gunicorn --bind {} --timeout 600 -k uvicorn_worker.UvicornWorker patient:asgi",
+        pytest.param("hypercorn --bind {} patient:asgi", marks=pytest.mark.release),
+        pytest.param(
+            "uwsgi --http-socket {} --master --enable-threads --module patient:wsgi "
+            "--min-worker-lifetime 1",
+            marks=pytest.mark.release,
+        ),
+    ],
+    ids=["gunicorn", "uvicorn", "hypercorn", "uwsgi"],
+)
+def test_a_sole_worker_that_is_recycled_waits_for_nobody(shop, address, until, command):
+    (shop.at / "patient.py").write_text(PATIENT)
+    command = command.format(f"127.0.0.1:{shop.port}") + " --max-requests 20"
+    shop.start(command.split(), STYLE="django", MESHCACHE_SEEDS=address)
+    until(lambda: is_listening(address), 90)
+    workers = set()
+
+    def count_workers():
+        with ExitStack() as stack, suppress(ConnectionError):
+            workers.add(count_by_request(shop.port, stack))
+        return len(workers)
+
+    until(lambda: count_workers() > 1, 60)

@@ -135,15 +135,7 @@ class Hosts:
             return
         gone = {store for store in self._seen if store not in hosts}
         gone -= (unsure := self._list_unsure(gone & known.keys()))
-        if context.count_waited(context.started_at) > UNSEEN_HOST_TIMEOUT:
-            # A sibling may have listed a host that this node is about to meet.
-            cursors = self._outbox.cursors.read()
-            gone |= {
-                s
-                for s in known.keys() - hosts.keys()
-                if s not in cursors
-                or context.count_waited(cursors[s].met_at) > UNSEEN_HOST_TIMEOUT
-            }
+        gone.update(filter(self._is_overdue, known.keys() - hosts.keys()))
         # 1. A sibling hears that a host drains, drops it, and starts the handover.
         # 2. This node has not heard yet. Listing the host again would abort that.
         dropped = (self._seen & hosts.keys()) - known.keys()
@@ -178,6 +170,17 @@ class Hosts:
             context.timers.at(context.now + RETRY_DELAY, lambda _now: self.reconcile())
 
         context.run(self._change(hosts, gone, vanished), done, on_blocked)
+
+    def _is_overdue(self, store: int) -> bool:
+        """Return whether to give up meeting an owner on a host that a sibling listed.
+
+        If this node knows only nodes without weight there, they wait to hand over.
+        """
+        context, cursor = self._context, self._outbox.cursors.read().get(store)
+        since = max(context.started_at, cursor.met_at) if cursor else context.started_at
+        is_draining = self._peers.list_on_host(host_id_of(store))
+        limit = MEETING_SECONDS if is_draining else UNSEEN_HOST_TIMEOUT
+        return context.count_waited(since) > limit
 
     def _list_unsure(self, gone: set[int]) -> set[int]:
         """Return the hosts whose new workers a new worker may only not have met yet.

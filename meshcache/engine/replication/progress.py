@@ -43,11 +43,15 @@ def count_owned_entries(store: Store) -> int:
     )
 
 
+def measure_live_bytes(store: Store) -> int:
+    """Return about how many bytes the store's entries take."""
+    sizes = map(store.measure_segment, range(len(store.segments)))
+    return sum(count * entry_bytes for count, entry_bytes in sizes)
+
+
 def is_memory_short(store: Store) -> bool:
     """Return whether the store may have to evict entries if hosts leave."""
-    sizes = map(store.measure_segment, range(len(store.segments)))
-    live_bytes = sum(count * entry_bytes for count, entry_bytes in sizes)
-    return live_bytes > store.shared.max_bytes * AMPLE_SHARE
+    return measure_live_bytes(store) > store.shared.max_bytes * AMPLE_SHARE
 
 
 def update_progress(context: Context, manager: PartitionManager) -> None:

@@ -1,0 +1,86 @@
+"""gunicorn, which kills its workers `graceful_timeout` after it has told them to stop.
+
+For a reload it starts the new workers first, and then sets no such deadline. It
+replaces a worker that reaches `max_requests` only when that one has exited.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from meshcache.clock import NEVER
+from meshcache.host.lingering import list_workers
+from meshcache.lifecycle.servers.signals import (
+    find_sigterm_receiver,
+)
+from meshcache.lifecycle.servers.stacks import (
+    Stack,
+    is_in,
+    list_main_calls,
+)
+from meshcache.lifecycle.shutdown import RECYCLED, TOLD, Expect, Notice
+
+_WSGI_WORKERS: Final = {
+    f"gunicorn.workers.{name}" for name in ("ggevent", "gthread", "sync")
+}
+
+
+@final
+class _Found:
+    """This process's worker, which a greenlet's stack does not show."""
+
+    worker: Any = None
+
+
+def find_worker(calls: Stack) -> Any:
+    """Return the worker of this process or of its parent, or None."""
+    for name, frame in calls:
+        if name == "gunicorn.arbiter.spawn_worker":
+            _Found.worker = frame.f_locals.get("worker")
+    if _Found.worker is None and "gunicorn.workers" in sys.modules:
+        receiver = find_sigterm_receiver()
+        _Found.worker = receiver if hasattr(receiver, "booted") else None
+    return _Found.worker
+
+
+def runs_lifespan(worker: Any) -> bool:
+    """Return whether a worker may run an ASGI lifespan before it serves."""
+    return type(worker).__module__ not in _WSGI_WORKERS
+
+
+def call_once_booted(worker: Any, call: Callable[[], None]) -> None:
+    """Wait for a gunicorn worker, which may yet change its user or apply gevent."""
+    if not getattr(worker, "booted", True) and "run" not in vars(worker):
+        run = worker.run
+
+        def call_and_run() -> None:
+            call()
+            run()
+
+        worker.run = call_and_run
+
+
+def is_stopping() -> bool:
+    """Return whether this worker, or this preloading master, is about to exit."""
+    if (worker := _Found.worker) is not None:
+        return not worker.alive
+    is_master = "gunicorn.arbiter" in sys.modules
+    return is_master and is_in(list_main_calls(), "gunicorn.arbiter.stop")
+
+
+def read_notice(since: float, *, is_told: bool) -> Notice | None:
+    """Return the notice of a process that was not yet stopping at the time *since*.
+
+    uvicorn's worker never clears `alive`, so uvicorn must say that it *is_told*.
+    """
+    worker = _Found.worker
+    if worker is None or worker.pid != os.getpid():
+        return Notice(TOLD) if is_stopping() else None
+    others = len(list_workers())
+    if is_told or (not worker.alive and worker.nr < worker.max_requests):
+        is_reload = others >= worker.cfg.workers
+        return Notice(TOLD, NEVER if is_reload else since + worker.cfg.graceful_timeout)
+    return Notice(RECYCLED if worker.cfg.workers > 1 else Expect.LOADING_WORKER)
