@@ -83,6 +83,7 @@ enum {
     WORD_SCAN_EXPIRED,
     WORD_SHRINKS,
     WORD_EXPIRIES = 64,
+    WORD_SAMPLES = 192,
     WORD_MISSES = 256,
 };
 enum { HEAD, TAIL, SIZE, ROOM };
@@ -647,11 +648,33 @@ ring_open(entries *self, int number, uint64_t size, uint64_t *head)
     return self->units + UNIT * ring_first(self, number) + at;
 }
 
+enum { SAMPLE_POINTS = 128 };
+
+static inline uint32_t *
+ring_samples(const entries *self)
+{
+    return (uint32_t *)(self->words + WORD_SAMPLES);
+}
+
+static inline uint64_t
+sample_spacing(const entries *self)
+{
+    return self->words[MAIN + SIZE] / SAMPLE_POINTS + 1;
+}
+
 static uint32_t
 ring_close(entries *self, int number, uint64_t size, uint64_t head, const uint8_t *at)
 {
     store(self->words + number + HEAD, head + size);
-    return (uint32_t)((size_t)(at - self->units) / UNIT);
+    uint32_t offset = (uint32_t)((size_t)(at - self->units) / UNIT);
+    if (number == MAIN) {
+        uint64_t start = (offset - ring_first(self, MAIN)) * UNIT;
+        uint64_t spacing = sample_spacing(self);
+        uint64_t point = (start + spacing - 1) / spacing;
+        for (; point < SAMPLE_POINTS && point * spacing < start + size; point++)
+            ring_samples(self)[point] = offset;
+    }
+    return offset;
 }
 
 /* --- reading -------------------------------------------------------------------- */

@@ -14,6 +14,10 @@ enum {
     BUDGET_MIN = 512 * MOVE_COST,
     BUDGET_MAX = 2048 * MOVE_COST,
     BUDGET_PER_BYTE = 128,
+    FREE_PART = 10,
+    SPARE_PART = 8,
+    AHEAD_GARBAGE_PART = 32,
+    AHEAD_PACE = 16,
     SURVEY_WRITES = 256,
     SURVEY_PART = 64,
     SURVEY_TICKS = 4,
@@ -200,6 +204,46 @@ check_room(entries *self, int number, uint64_t size)
     return code;
 }
 
+/* Relocate the main ring's oldest entry, which is in SLOT; return 0 or a RESERVE code. */
+static int
+keep_tail(entries *self, size_t slot)
+{
+    uint64_t size = extent(meta_at(self, self->index[slot].offset));
+    if (ring_room(self, MAIN, size, 0 - size) > FULL)
+        return RESERVE + MAIN;
+    if (self->budget <= 0)
+        store(self->words + WORD_TURNS, self->words[WORD_TURNS] + 1);
+    self->budget -= (int64_t)(MOVE_COST + size);
+    relocate_entry(self, MAIN, MAIN, slot, size);
+    return 0;
+}
+
+static int
+should_compact_ahead(entries *self, uint64_t wanted, double now)
+{
+    const uint64_t *ring = self->words + MAIN;
+    uint64_t unused = ring[SIZE] - (ring[HEAD] - ring[TAIL]);
+    if (unused >= smaller(ring[SIZE] / FREE_PART + wanted, ring[SIZE]))
+        return 0;
+    refresh_survey(self, now);
+    uint64_t dead = self->words[WORD_GARBAGE] + self->words[WORD_HIDDEN];
+    return dead > ring[SIZE] / AHEAD_GARBAGE_PART && dead + unused > ring[SIZE] / SPARE_PART;
+}
+
+/* Do one write's share of compaction; return 0 or a RESERVE code. */
+static int
+compact_ahead(entries *self, uint64_t wanted, double now)
+{
+    const uint64_t *ring = self->words + MAIN;
+    uint64_t end = smaller(ring[HEAD], ring[TAIL] + AHEAD_PACE * wanted);
+    int code = 0;
+    while (!code && ring[TAIL] < end && should_compact_ahead(self, wanted, now)) {
+        int64_t slot = inspect_tail(self, MAIN, now);
+        code = slot < 0 ? 0 : keep_tail(self, (size_t)slot);
+    }
+    return code;
+}
+
 static int
 make_main_room(entries *self, uint64_t wanted, double now)
 {
@@ -224,12 +268,9 @@ make_main_room(entries *self, uint64_t wanted, double now)
             evict_tail(self, MAIN, (size_t)slot, size);
             continue;
         }
-        if (ring_room(self, MAIN, size, 0 - size) > FULL)
-            return RESERVE + MAIN;
-        if (self->budget <= 0)
-            store(words + WORD_TURNS, words[WORD_TURNS] + 1);
-        self->budget -= (int64_t)(MOVE_COST + size);
-        relocate_entry(self, MAIN, MAIN, (size_t)slot, size);
+        code = keep_tail(self, (size_t)slot);
+        if (code)
+            return code;
     }
     return code;
 }
@@ -328,6 +369,9 @@ make_room(entries *self, int ring, uint64_t size, double now)
     uint64_t least = self->words[MAIN + SIZE] / SURVEY_PART / SURVEY_WRITES;
     self->words[WORD_SURVEY_CREDIT] += size > least ? size : least;
     self->budget = (int64_t)smaller(BUDGET_MIN + BUDGET_PER_BYTE * size, BUDGET_MAX);
+    int code = compact_ahead(self, size, now);
+    if (code)
+        return code;
     return ring == SMALL ? make_small_room(self, size, now) : make_main_room(self, size, now);
 }
 

@@ -64,6 +64,28 @@ pick_slots(entries *self, uint64_t *slots)
     return count;
 }
 
+/* Estimate the main ring's dead bytes that are not counted as garbage yet. */
+static uint64_t
+sample_dead_bytes(const entries *self, double now)
+{
+    uint64_t spacing = sample_spacing(self);
+    uint64_t dead = 0;
+    for (uint64_t point = 0; point < SAMPLE_POINTS; point++) {
+        uint32_t offset = ring_samples(self)[point];
+        const uint8_t *key = NULL;
+        size_t length = entries_key_at(self, offset, &key);
+        uint64_t meta = length ? meta_at(self, offset) : RETIRED;
+        uint64_t start = (offset - ring_first(self, MAIN)) * UNIT;
+        if (meta & RETIRED || point * spacing - start >= extent(meta))
+            continue;
+        uint64_t hashed = hash_of(key, length);
+        uint64_t version = 0;
+        dead += entries_pointing(self, hashed, offset) >= 0 &&
+                !entries_lives(self, offset, key, length, hashed, now, &version);
+    }
+    return dead * spacing;
+}
+
 /* Sample the index, retire the dead entries found, and return their number. */
 static uint64_t
 scan_survey(entries *self, double now)
@@ -101,7 +123,9 @@ scan_survey(entries *self, double now)
     uint64_t used = words[MAIN + HEAD] - words[MAIN + TAIL];
     if (words[WORD_GARBAGE] > used)
         words[WORD_GARBAGE] = 0;
-    words[WORD_HIDDEN] = dead ? (used - words[WORD_GARBAGE]) / (dead + live + kept) * dead : 0;
+    uint64_t hidden = dead ? (used - words[WORD_GARBAGE]) / (dead + live + kept) * dead : 0;
+    uint64_t sampled = sample_dead_bytes(self, now);
+    words[WORD_HIDDEN] = hidden > sampled ? hidden : sampled;
     words[WORD_THRESHOLD] = 0;
     for (uint64_t each = 0, sum = 0; each < count && sum * EVICTABLE_PART < live; each++) {
         words[WORD_THRESHOLD] = samples[each].score;

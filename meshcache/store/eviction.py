@@ -11,6 +11,10 @@ it is evicted. Each write has a budget for relocations, which bounds its time un
 lock. Pinned entries, and those of a cache within its share (shares.py), are relocated
 whatever the budget. Their total size is limited instead.
 
+A long run of live entries at the tail would outlast any budget. So while the ring has
+memory to spare, writes compact it *ahead* of need, in proportion to their sizes, and
+the tail has passed such a run before the free memory is used up.
+
 `native/eviction.h` is the compiled version.
 """
 
@@ -54,6 +58,15 @@ BUDGET_MIN: Final = 512 * _MOVE_COST
 _BUDGET_MAX: Final = 2048 * _MOVE_COST
 _BUDGET_PER_BYTE: Final = 128
 """The relocation budget of one write, which grows with its size."""
+
+_FREE_PART: Final = 10
+_SPARE_PART: Final = 8
+_AHEAD_GARBAGE_PART: Final = 32
+"""Writes keep a tenth of the main ring free, as long as an eighth of it is free or
+dead, and a thirty-second is dead."""
+_AHEAD_PACE: Final = 16
+"""For that, a write moves the tail by this many times its own size. It exceeds
+`_FREE_PART`, so that the free memory lasts for a whole lap of the tail."""
 
 _SURVEY_WRITES: Final = 256
 _SURVEY_PART: Final = 64
@@ -274,9 +287,31 @@ class Allocator:
         least = self._main.words[Ring.SIZE] // _SURVEY_PART // _SURVEY_WRITES
         self._entries.adjust(Words.SURVEY_CREDIT, max(size, least))
         self._budget = min(BUDGET_MIN + _BUDGET_PER_BYTE * size, _BUDGET_MAX)
+        if code := self._compact_ahead(size, now):
+            return code
         if ring is self._small:
             return self._free_small_ring(size, now)
         return self._free_main_ring(size, now)
+
+    def _compact_ahead(self, wanted: int, now: float) -> int:
+        """Do one write's share of compaction; return 0 or a `RESERVE` code."""
+        main = self._main
+        head, tail = main.words[Ring.HEAD], main.words[Ring.TAIL]
+        end = min(head, tail + _AHEAD_PACE * wanted)
+        while main.words[Ring.TAIL] < end and self._should_compact_ahead(wanted, now):
+            slot, size = self._inspect_tail(main, now)
+            if slot >= 0 and (code := self._keep_tail(slot, size)):
+                return code
+        return 0
+
+    def _should_compact_ahead(self, wanted: int, now: float) -> bool:
+        head, tail, whole, _ = self._main.words.tolist()
+        free = whole - (head - tail)
+        if free >= min(whole // _FREE_PART + wanted, whole):
+            return False
+        self._refresh_survey(now)
+        dead = self._words[Words.GARBAGE] + self._words[Words.HIDDEN]
+        return dead > max(whole // _AHEAD_GARBAGE_PART, whole // _SPARE_PART - free)
 
     def _free_small_ring(self, wanted: int, now: float) -> int:
         small = self._small
@@ -363,14 +398,20 @@ class Allocator:
             if not (affordable and valuable) and not is_kept:
                 self._evict(slot)
                 self._drop_tail(main, size)
-                continue
-            if main.test_fit(size, -size) > FULL:
-                return RESERVE + MAIN
-            if self._budget <= 0:  # Show waiting writers that this one is not paused.
-                self._words[Words.TURNS] = self._words[Words.TURNS] + 1 & _U64
-            self._budget -= _MOVE_COST + size
-            self._relocate(main, main, slot, size)
+            elif code := self._keep_tail(slot, size):
+                return code
         return code
+
+    def _keep_tail(self, slot: int, size: int) -> int:
+        """Relocate the main ring's oldest entry; return 0 or a `RESERVE` code."""
+        main = self._main
+        if main.test_fit(size, -size) > FULL:
+            return RESERVE + MAIN
+        if self._budget <= 0:  # Show waiting writers that this one is not paused.
+            self._words[Words.TURNS] = self._words[Words.TURNS] + 1 & _U64
+        self._budget -= _MOVE_COST + size
+        self._relocate(main, main, slot, size)
+        return 0
 
     def _refresh_survey(self, now: float) -> None:
         due = self._main.words[Ring.SIZE] // _SURVEY_PART

@@ -235,6 +235,7 @@ class Words:
     SCAN_EXPIRED: Final = 60  # That word, when the index last shrank after it.
     SHRINKS: Final = 61  # See cursors.py.
     EXPIRIES: Final = 64  # 32 bits for each of 256 accounts; release 0.3 ignores them.
+    SAMPLES: Final = 192  # See `RingLog.samples`; release 0.8 ignores them.
     MISSES: Final = 256  # Fingerprints of recently missed keys, to the header's end.
 
 

@@ -29,6 +29,7 @@ RESERVE: Final = 8
 """More of a ring must be reserved first. The ring's number is added to this."""
 
 _SLACK_PART: Final = 128
+_SAMPLE_POINTS: Final = 128
 
 
 def count_used_bytes(header: memoryview[int]) -> int:
@@ -46,6 +47,8 @@ class RingLog:
     Attributes:
         first: the offset of its first unit.
         words: see `layout.Ring`.
+        samples: for evenly spaced points of the main ring, the offset of the record
+            that was last written over each. They are hints, and may be out of date.
     """
 
     __slots__ = (
@@ -56,6 +59,7 @@ class RingLog:
         "_reserve",
         "_start",
         "first",
+        "samples",
         "words",
     )
 
@@ -64,6 +68,8 @@ class RingLog:
         layout = Layout.of(header)
         self.words: Final = header[number : number + 4]
         self.first: Final = 1 if number == SMALL else 1 + layout.small_bytes // UNIT
+        samples = view_shared(memory)[8 * Words.SAMPLES : PAGE].cast("I")
+        self.samples: Final = samples[:_SAMPLE_POINTS]
         self._memory = memory
         self._limit = layout.small_bytes if number == SMALL else layout.main_bytes
         self._start = layout.units_at + UNIT * self.first
@@ -80,6 +86,11 @@ class RingLog:
     def slack(self) -> int:
         """Bytes kept free, so that a relocated entry stays readable throughout."""
         return 0 if self._index_max else self.words[Ring.SIZE] // _SLACK_PART
+
+    @property
+    def sample_spacing(self) -> int:
+        """Bytes between the points of `samples`."""
+        return self.words[Ring.SIZE] // _SAMPLE_POINTS + 1
 
     def test_fit(self, size: int, slack: int) -> int:
         """Return 0 if *size* bytes can be appended, else `FULL` or `RESERVE`."""
@@ -143,7 +154,12 @@ class RingLog:
         at = self._start + head % whole
         self._memory[at : at + len(record)] = record
         self.words[Ring.HEAD] = head + size
-        return self.first + head % whole // UNIT
+        offset = self.first + head % whole // UNIT
+        if not self._index_max:
+            start, spacing = head % whole, self.sample_spacing
+            for point in range(start + -start % spacing, start + size, spacing):
+                self.samples[point // spacing] = offset
+        return offset
 
     def is_sane(self) -> bool:
         """Return whether the ring's words are consistent."""

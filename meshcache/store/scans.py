@@ -14,7 +14,7 @@ from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.accounts import PINNED, UNASSIGNED
 from meshcache.store.entries import Entries
-from meshcache.store.layout import CLOSED, WAYS, Ring, Words
+from meshcache.store.layout import CLOSED, UNIT, WAYS, Ring, Words
 from meshcache.store.record import ACCOUNT_SHIFT, RETIRED, account_of, extent, hash_of
 from meshcache.store.shares import divide_memory
 from meshcache.store.tags import TagWord
@@ -65,7 +65,9 @@ def survey(entries: Entries, now: float) -> int:
     if words[Words.GARBAGE] > used:
         words[Words.GARBAGE] = 0
     unknown = used - words[Words.GARBAGE]
-    words[Words.HIDDEN] = dead and unknown // (dead + live + kept) * dead
+    # Only the index's sample covers the records that release 0.8 has written.
+    hidden = dead and unknown // (dead + live + kept) * dead
+    words[Words.HIDDEN] = max(hidden, _sample_dead_bytes(entries, now))
     threshold = total = 0
     for score, size in sorted(samples, reverse=True):
         if total * _EVICTABLE_PART >= live:
@@ -74,6 +76,28 @@ def survey(entries: Entries, now: float) -> int:
     words[Words.THRESHOLD] = threshold
     words[Words.SURVEY_CREDIT] = 0
     return retired
+
+
+def _sample_dead_bytes(entries: Entries, now: float) -> int:
+    """Estimate the main ring's dead bytes that are not counted as garbage yet.
+
+    A sample of the index usually misses a few large entries among many small ones.
+    This one meets each entry in proportion to its size. It retires none, because the
+    next sample has the same points.
+    """
+    main, dead = entries.main, 0
+    spacing = main.sample_spacing
+    for point, offset in enumerate(main.samples.tolist()):
+        if not (key := entries.key_at(offset)):
+            continue
+        meta, hashed = entries.metas[offset], hash_of(key)
+        dead += (
+            not meta & RETIRED
+            and 0 <= point * spacing - (offset - main.first) * UNIT < extent(meta)
+            and entries.slot_of(hashed, offset) >= 0
+            and not entries.is_live(offset, key, hashed, now)
+        )
+    return dead * spacing
 
 
 def _pick_slots(entries: Entries) -> list[int]:

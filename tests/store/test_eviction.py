@@ -120,8 +120,8 @@ def test_a_key_written_for_later_lasts_as_long_as_under_lru(bench, expected):
 def test_one_write_relocates_a_bounded_number_of_entries(make):
     bench = make(4_000_000)
     live = fill(bench, b"live", 1200, bytes(200))
-    fill(bench, b"dead", 60, bytes(4000), expires=bench.now + 1)
-    bench.now += 2
+    fill(bench, b"cold", 60, bytes(4000))
+    count_stored(bench, live * 3)
     moved = [0]
     for key in keys(b"new", 500):
         bench.put(key, VALUE)
@@ -129,6 +129,22 @@ def test_one_write_relocates_a_bounded_number_of_entries(make):
 
     assert 100 < max(after - before for before, after in it.pairwise(moved)) <= 512
     assert 0.97 * len(live) < count_stored(bench, live)
+
+
+@pytest.mark.parametrize("size", [2000, 120_000, 200_000])
+@slow_in_python
+def test_a_bulk_load_outlasts_large_entries_that_expire_at_once(make, size):
+    """No maintenance runs, so the writes alone must find the dead entries."""
+    bench = make(16_000_000)
+    loaded = fill(bench, b"loaded", 7000, bytes(200))
+    moved = [0]
+    for key in keys(b"pages", 4_000_000 // size):
+        bench.put(key, bytes(size), expires=bench.now + 1)
+        bench.now += 1
+        moved.append(counter(bench, Counted.REINSERTED))
+
+    assert len(loaded) == count_stored(bench, loaded)
+    assert 240 * max(b - a for a, b in it.pairwise(moved)) < 17 * size
 
 
 def test_one_sweep_step_removes_a_bounded_number_of_entries(bench):
