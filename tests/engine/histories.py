@@ -12,6 +12,8 @@ from other results. The checker enforces docs/guarantees.md:
   evicted it, or the other side of a split has loaded it again.
 - No disruption. While hosts only join and leave, no such key misses and no write fails.
   With backups, no such key misses while one host fails either.
+- No decay. All of that holds after minutes or hours without a call, and a save that is
+  cancelled then is still done.
 
 Untouched keys share their partitions with keys that change and with evicted ones, so
 any doubt that costs a whole partition is noticed.
@@ -19,8 +21,10 @@ any doubt that costs a whole partition is noticed.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import count, islice, pairwise
@@ -32,6 +36,7 @@ from meshcache.codec.keys import full_key
 from meshcache.errors import PeerUnavailable
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.hashing import PARTITIONS, partition_of
+from meshcache.operations.timing import Subject
 from meshcache.store.entries import Entries
 from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
@@ -84,6 +89,9 @@ SLOW = Conditions(delay=0.001, jitter=0.2)
 SHORT_TTL = 3.0
 LONGEST_STALL = 30.0
 SHORTEST_DEATH = 3.5
+
+QUIET_SECONDS = {0: 600.0, 12: 600.0, 25: 600.0, 37: 1500.0, 44: 7500.0}
+"""The long spells without calls before a fault, by the seed modulo 51."""
 
 MAX_SKEW = 2.0
 """Seconds between the hosts' clocks. In a fault, a key changes no more often."""
@@ -367,6 +375,28 @@ class History:
             return False
         self.confirmed[action] += not result
         return REFUSED if result == REFUSED else not result
+
+    def cancel_save(self, seat, name: str, value: float):
+        """Cancel a `set` at its first wait, as when a visitor closes the page."""
+        saving = self.cache(seat, "saves").aset(name, value)
+        with suppress(StopIteration, asyncio.CancelledError):
+            while isinstance(saving.send(None), Subject):
+                pass
+            saving.throw(asyncio.CancelledError())
+        yield 0.0
+
+    def stay_quiet(self, seconds: float) -> None:
+        """Make no call for a while. Then one node cancels a save on every host."""
+        node, names = self.nodes(self.hosts())[0], find_names("saves", "save", 24)
+        saves = self.cache(self.simulator.seats[node], "saves")
+        self.mesh.do(node, lambda _: saves.aset_many(dict.fromkeys(names, 0.0)))
+        self.simulator.advance(seconds)
+        for name in names:
+            self.mesh.begin(node, self.cancel_save, name, seconds)
+        self.simulator.advance(1.0)
+        found = self.mesh.do(node, lambda _: saves.aget_many(names))
+        if found != dict.fromkeys(names, seconds):
+            raise InvariantBroken(f"dropped: cancelled saves left {found}")
 
     async def race(self, seat, key: Key):
         """Have another node read a key directly before and after it is changed."""
@@ -696,8 +726,11 @@ class History:
         self.simulator.worsen(*[self.nodes(self.hosts())] * 2, LOSSY)
         self.work(3.0)
 
-    def suffer(self, fault: str, *, is_rested: bool = False) -> None:
-        """Go through one fault under traffic, and check everything after recovery."""
+    def suffer(self, fault: str, *, is_rested: bool = False, quiet: float = 0) -> None:
+        """Go through one fault under traffic, and check everything after recovery.
+
+        The fault ends *quiet* seconds without calls, in which the cache has entries.
+        """
         if is_rested:
             self.simulator.advance(REST_SECONDS)
         print(f"{self.simulator.now:6.2f}: {fault}, {self.hosts()}")
@@ -711,6 +744,8 @@ class History:
             elif not key.must_survive:
                 self.mesh.begin(node, self.change, key, store)
         self.work(1.0)
+        if quiet:
+            self.stay_quiet(quiet)
         if fault not in {"join", "leave", "slow_invalidations"}:
             self.fault_began = self.simulator.now
         self.is_split = fault in SPLITS or (fault == "only_send" and not self.replicas)
@@ -727,8 +762,9 @@ class History:
 
     def run(self) -> None:
         """Go through one random fault; two in a row for every fifth seed."""
-        faults = 2 if self.simulator.seed % 5 == 2 else 1
+        seed = self.simulator.seed
+        faults, quiet = 2 if seed % 5 == 2 else 1, QUIET_SECONDS.get(seed % 51, 0)
         for fault in self.rng.sample(FAULTS, faults):
             if len(self.hosts()) < MIN_HOSTS:
                 self.suffer("join")
-            self.suffer(fault, is_rested=self.simulator.seed % 6 < 3)
+            self.suffer(fault, is_rested=seed % 6 < 3, quiet=quiet)

@@ -36,6 +36,22 @@ def test_the_cluster_recovers_from_each_fault(world, fault):
     assert history.checked_reads > 100
 
 
+@pytest.mark.parametrize(
+    ("seed", "fault", "seconds"),
+    [
+        (0, "crash", 600),
+        (3, "leave", 600),
+        pytest.param(2, "split", 3700, marks=pytest.mark.release),
+        pytest.param(5, "restart", 7500, marks=pytest.mark.release),
+    ],
+)
+def test_a_long_time_without_calls_changes_nothing(world, seed, fault, seconds):
+    history = History(world, seed, hosts=3)
+    history.suffer(fault, quiet=seconds)
+
+    assert history.checked_reads > 100
+
+
 @pytest.mark.parametrize("seed", [0, 1])
 def test_histories_use_the_direct_requests_of_production(world, seed):
     history = History(world, seed)
