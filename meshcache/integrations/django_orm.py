@@ -252,7 +252,7 @@ class _Tracker:
 
     def _record_write(self, write: Write, count: int | None) -> None:
         index, deletion = _index_tables(), self.deletion
-        for table in write.tables:
+        for table in write.list_tables(index.rows, index.links):
             if count != 0:
                 for dependency in index.links.get(table, ()):
                     self.transaction.add(dependency)

@@ -202,7 +202,7 @@ def _find_cascade_sources(tables: set[Any], action: str) -> set[str]:
 def _iter_affected(write: Write, *, use_row_events: bool) -> Iterator[Dependency]:
     """Yield the dependencies whose functions a statement invalidates entirely."""
     index = _index_tables()
-    for table in write.tables:
+    for table in write.list_tables(index.rows, index.links):
         yield from index.links.get(table, ())
         if write.verb not in {"insert", "update"}:
             yield from index.on_delete.get(table, ())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from collections.abc import Iterable
 from functools import lru_cache
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
@@ -47,11 +48,19 @@ class Write(NamedTuple):
 
     Attributes:
         verb: the first keyword of its writes; empty if they differ.
-        tables: the tables.
+        tables: the tables; see `parse_write` for the other words among them.
     """
 
     verb: str
     tables: frozenset[str]
+
+    def list_tables(self, *watched: Iterable[str]) -> frozenset[str]:
+        """Return the tables, with all *watched* ones after `TRUNCATE ... CASCADE`.
+
+        That follows every foreign key, even those that no model declares.
+        """
+        cascades = "truncate" in self.tables and "cascade" in self.tables
+        return self.tables.union(*watched) if cascades else self.tables
 
 
 def parse_write(sql: str, dialect: str = "") -> Write | None:

@@ -70,6 +70,7 @@ WRITES = {
     "after an escape": lambda cursor: cursor.execute(rf"SELECT E'\'', '\'; {GROW}"),
     "do": lambda cursor: cursor.execute(f"DO $$ BEGIN {GROW}; END $$"),
     "explain": lambda cursor: cursor.execute(f"EXPLAIN ANALYZE {GROW}"),
+    "cascade": lambda cursor: cursor.execute("TRUNCATE shelf CASCADE"),
 }
 if DRIVER == "psycopg2":
     from psycopg2.extras import execute_batch, execute_values
@@ -136,8 +137,10 @@ def check_manual_transaction():
 assert DRIVER == connection.Database.__name__
 with isolated():
     with connection.schema_editor() as editor:
-        editor.execute("DROP TABLE IF EXISTS pot")
+        editor.execute("DROP TABLE IF EXISTS pot, shelf")
         editor.create_model(Pot)
+        editor.execute("CREATE TABLE shelf (id int PRIMARY KEY)")
+        editor.execute("ALTER TABLE pot ADD shelf int REFERENCES shelf")
     for write in WRITES:
         check_write(write, nullcontext)
         check_write(write, transaction.atomic)

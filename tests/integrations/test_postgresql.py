@@ -249,7 +249,8 @@ def shop(server):
     execute(
         server,
         f"""
-        CREATE TABLE cup (id uuid PRIMARY KEY, size int);
+        CREATE TABLE tray (id int PRIMARY KEY);
+        CREATE TABLE cup (id uuid PRIMARY KEY, size int, tray int REFERENCES tray);
         INSERT INTO cup VALUES ('{ID}', 1);
         CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             PERFORM pg_advisory_xact_lock(1); RETURN NULL;
@@ -398,3 +399,18 @@ def test_sqlalchemy_sees_a_write_after_another_statement(server, shop, cache, mo
         connection.execute(sa.text("SET LOCAL jit = 0; UPDATE cup SET size = size + 1"))
 
     assert before + 1 == shop.size(ID)
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
+def test_sqlalchemy_sees_a_truncate_that_cascades(server, shop, cache, level):
+    sa = require("sqlalchemy")
+    options = {"poolclass": sa.NullPool, "isolation_level": level}
+    engine = sa.create_engine("postgresql+psycopg://", connect_args=server, **options)
+    assert shop.size(ID)
+
+    with engine.begin() as connection:
+        connection.execute(sa.text("TRUNCATE tray CASCADE"))
+    found = shop.size(ID)
+    execute(server, f"INSERT INTO cup VALUES ('{ID}', 1)")
+
+    assert found is None

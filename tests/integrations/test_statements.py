@@ -141,3 +141,17 @@ def test_the_same_tables_count_as_written_as_in_sqlite(parts):
 
 def test_a_delete_after_an_insert_does_not_count_as_an_insert():
     assert ("", {"a", "b"}) == parse_write("INSERT INTO a VALUES (1); DELETE FROM b")
+
+
+@pytest.mark.parametrize(
+    ("sql", "cascades"),
+    [
+        ('TRUNCATE TABLE "shop" RESTART IDENTITY CASCADE;', True),
+        ("UPDATE shop SET a = 1; truncate shop /* all */ cascade", True),
+        ("DO $$ BEGIN TRUNCATE shop CASCADE; END $$", True),
+        ("TRUNCATE shop -- CASCADE", False),
+        ("UPDATE ONLY shop SET a = 'truncate cascade'", False),
+    ],
+)
+def test_only_a_cascading_truncate_writes_unnamed_tables(sql, cascades):
+    assert cascades == ("tea" in parse_write(sql, "postgresql").list_tables(["tea"]))
