@@ -496,6 +496,27 @@ def test_each_kind_of_route_reports_its_cache_status(app, get):
     assert "meshcache; hit" == read_second_status(other, "/")
 
 
+def test_requests_that_wait_for_a_render_are_not_reported_as_hits(app):
+    @app.get("/")
+    @cached(60)
+    async def index():
+        for _ in range(200):  # The other requests arrive.
+            await asyncio.sleep(0)
+        return "page"
+
+    async def visit():
+        transport = httpx.ASGITransport(app)
+        async with httpx.AsyncClient(transport=transport, base_url="http://a") as web:
+            together = await asyncio.gather(*(web.get("/") for _ in range(4)))
+            return [r.headers["cache-status"] for r in (*together, await web.get("/"))]
+
+    *together, later = asyncio.run(visit())
+
+    assert all(status.startswith("meshcache; fwd=") for status in together)
+    assert 3 == sum("miss; collapsed; ttl=" in status for status in together)
+    assert later.startswith("meshcache; hit; ttl=")
+
+
 def test_a_stale_page_reports_the_error_that_it_hides(get):
     app = FastAPI(middleware=[Middleware(ResponseCache, stale_if_error=600)])
     pages = iter(["old"])

@@ -236,11 +236,11 @@ class Exchange:
 
         async def fetch() -> Page | None:
             try:
-                page = await self._site.pages.fetch(key, render)
+                page, has_waited = await self._site.pages.fetch(key, render)
                 if page is None or not self.request.accepts(page, _now()):
                     return None
                 if not decided.is_set():
-                    self._hit = page
+                    self._hit, self.status.is_collapsed = page, has_waited
                 elif not self._rendered.is_set():  # `soft_timeout` has passed.
                     self.status.record_forward("stale", "soft-timeout")
                     await self._reply(page)

@@ -22,8 +22,11 @@ from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.integrations.responses.rules import Page
 from meshcache.logs import Logger
+from meshcache.operations.loads import single
 from meshcache.operations.reads import read_local
+from meshcache.operations.steps import arun
 from meshcache.operations.ttl import MAX_TTL
+from meshcache.results import LoadFailed, ReadResult, Tier, TimedOut
 from meshcache.store.shared import Shared
 
 _log = Logger("meshcache.integrations")
@@ -162,8 +165,17 @@ class PageStore:
 
     async def fetch(
         self, key: bytes, render: Callable[[], Awaitable[Page | None]]
-    ) -> Page | None:
-        """Return the page under *key*; one caller in the cluster runs *render*."""
+    ) -> tuple[Page | None, bool]:
+        """Return the page under *key*, and whether it waited for another's *render*.
+
+        One caller in the cluster runs that.
+        """
+        has_waited = False
+
+        def record_wait(outcome: object) -> None:
+            nonlocal has_waited
+            is_loaded = isinstance(outcome, ReadResult) and outcome.tier is Tier.FILL
+            has_waited |= is_loaded or isinstance(outcome, LoadFailed | TimedOut)
 
         async def load() -> tuple[Any, ...] | None:
             page = await render()
@@ -174,10 +186,14 @@ class PageStore:
             return None
 
         try:
-            found = await self._pages.aget_or_load(key, load, ttl=_compute_ttl)
+            region = self._pages.region
+            runtime = region.bind()
+            request = self._pages._make_request(runtime, key, load, _compute_ttl)  # noqa: SLF001
+            request.on_acquired = record_wait
+            found = await arun(runtime, single.load(region, runtime, request))
         except MeshCacheError:
-            return None
-        return None if found is None else Page(*found)
+            found = None
+        return None if found is None else Page(*found), has_waited
 
 
 def _compute_ttl(stored: tuple[Any, ...] | None) -> float:

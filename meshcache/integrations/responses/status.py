@@ -14,14 +14,19 @@ from meshcache.integrations.responses.rules import App, Message, Page, Scope, Se
 
 @final
 class CacheStatus:
-    """The status of one request, which `send` adds to a `cached` route's response."""
+    """The status of one request, which `send` adds to a `cached` route's response.
 
-    __slots__ = ("_app", "_scope", "_send", "_state", "detail")
+    Attributes:
+        is_collapsed: whether its page came after a wait for another request's render.
+    """
+
+    __slots__ = ("_app", "_scope", "_send", "_state", "detail", "is_collapsed")
 
     def __init__(self, app: App, scope: Scope, send: Send) -> None:
         self._app, self._scope, self._send = app, scope, send
         self._state = "fwd=bypass"
         self.detail = ""
+        self.is_collapsed = False
 
     def record_forward(self, reason: str, detail: str = "") -> None:
         """Note that the application answers, with one of the RFC's reasons."""
@@ -30,7 +35,9 @@ class CacheStatus:
     def record_hit(self, page: Page, now: float) -> None:
         """Note that a stored page answers. A stale one has a negative `ttl`."""
         ttl = floor(page.created + page.lifetime - now)
-        self._state, self.detail = f"hit; ttl={ttl}", ""
+        forward = self._state if ttl >= 0 else "fwd=stale"
+        outcome = f"{forward}; collapsed" if self.is_collapsed else "hit"
+        self._state, self.detail = f"{outcome}; ttl={ttl}", ""
 
     async def send(self, message: Message) -> None:
         """Forward a message. The header is added last, and so is never stored."""
