@@ -7,7 +7,6 @@ from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
 from meshcache.config.address import Address, parse
-from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId
 from meshcache.placement.choices import find_domain
 from meshcache.placement.forecast import forecast_shares
@@ -262,34 +261,6 @@ def list_withdrawn(reports: Iterable[Mapping[str, Any]]) -> list[str]:
     for report in reports:
         found |= report.get("environment", {}).get("withdrawn", {})
     return sorted(found.values())
-
-
-def measure_unprotected(
-    members: Iterable[Member], reports: Mapping[NodeId, Mapping[str, Any]]
-) -> float | None:
-    """Return the share of partitions without a complete backup; None with `replicas=0`.
-
-    The partitions of a host that has not reported count as unprotected.
-    """
-    if not any(
-        each.get("environment", {}).get("replicas") for each in reports.values()
-    ):
-        return None
-    protected = {
-        member.host_id: engine["partitions_served"] - engine["partitions_unprotected"]
-        for member in members
-        if (report := reports.get(member.node_id))
-        and report.get("environment", {}).get("replicas")
-        and "partitions_served" in (engine := report["stats"].get("engine", {}))
-    }
-    return max(1 - sum(protected.values()) / PARTITIONS, 0.0)
-
-
-def describe_unprotected(share: float) -> str:
-    """Return a sentence about a result of `measure_unprotected`."""
-    if not share:
-        return "every partition has a complete backup"
-    return f"{max(share, 0.001):.1%} of the partitions lack a complete backup"
 
 
 def collect_splits(reports: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:

@@ -16,10 +16,8 @@ from meshcache.cli.checks import (
     check_zones,
     collect_splits,
     describe_split,
-    describe_unprotected,
     list_broken_links,
     list_withdrawn,
-    measure_unprotected,
 )
 from meshcache.cli.options import (
     join_options,
@@ -39,7 +37,12 @@ from meshcache.runtime.metrics.figures import (
     merge_counts,
     shorten_name,
 )
-from meshcache.runtime.metrics.replication import describe_progress, read_progress
+from meshcache.runtime.metrics.replication import (
+    describe_progress,
+    describe_unprotected,
+    measure_unprotected,
+    read_progress,
+)
 
 _HOST_COLUMNS: Final = (
     *("host", "zone", "address", "state", "role", "workers", "partitions", "share"),

@@ -21,9 +21,7 @@ from meshcache.cli.checks import (
     check_speed,
     check_zones,
     describe_shortfall,
-    describe_unprotected,
     measure_shortfall,
-    measure_unprotected,
 )
 from meshcache.cli.options import join_options, json_option
 from meshcache.cli.output import escape
@@ -39,6 +37,10 @@ from meshcache.discovery.seeds import addresses_of
 from meshcache.model import Member, State
 from meshcache.nodes import Node
 from meshcache.runtime.metrics.calls import collect_slow_calls, describe_delays
+from meshcache.runtime.metrics.replication import (
+    describe_unprotected,
+    measure_unprotected,
+)
 from meshcache.transport.keys import ClusterKey
 
 _PARALLEL_PROBES: Final = 32

@@ -22,7 +22,11 @@ from meshcache.runtime.metrics.figures import (
     compute_figures,
     merge_counts,
 )
-from meshcache.runtime.metrics.replication import read_progress
+from meshcache.runtime.metrics.replication import (
+    describe_unprotected,
+    measure_unprotected,
+    read_progress,
+)
 
 RETENTION: Final = 600.0
 """Seconds of history on the page."""
@@ -108,6 +112,8 @@ class MetricHistory:
         self._caches: dict[bytes, Counts] = {}
         self._slow: list[dict[str, Any]] = []
         self._delays: dict[str, str] = {}
+        self._backups: dict[str, object] | None = None
+        self._reports: Reports = {}
         self._begun = False
         self._moved: tuple[float, int] | None = None
         self._table: Table | None = None
@@ -156,6 +162,7 @@ class MetricHistory:
         # A rate needs two reports.
         self._begun = self._begun or bool(reports)
         self._update_hot_keys(reports)
+        self._update_backups(members, reports)
         # A host that is too busy to report keeps its previous counts.
         known = self._caches | collect_host_counts(members, reports)
         host_ids = {
@@ -167,6 +174,14 @@ class MetricHistory:
         # Waits for a load are usual, so they come last.
         slow.sort(key=lambda call: call["waited_for"] == "load")
         self._slow = slow[:MAX_SLOW_CALLS]
+
+    def _update_backups(self, members: Sequence[Member], reports: Reports) -> None:
+        """Judge the backups as `status` does, but let a member miss one poll."""
+        alive = [member for member in members if member.state is State.ALIVE]
+        share = measure_unprotected(alive, {**self._reports, **reports})
+        self._reports, self._backups = reports, None
+        if share is not None:
+            self._backups = {"complete": not share, "text": describe_unprotected(share)}
 
     def _drop_departed(self, now: float, known: set[tuple[NodeId, int]]) -> None:
         """Drop members that departed before the window."""
@@ -231,6 +246,7 @@ class MetricHistory:
             "caches": compute_figures({k: used for k, used in counts.items() if used}),
             "slow": self._slow,
             "delays": self._delays,
+            "backups": self._backups,
             "moved": self._moved,
             "table": _encode_owners(table, epoch),
         }

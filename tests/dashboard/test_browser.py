@@ -110,6 +110,20 @@ def test_the_status_names_the_host_of_dead_workers(open_page):
     assert "; 2 members on web-7 died in the last minute" in status
 
 
+@pytest.mark.release
+def test_the_status_says_whether_the_backups_are_complete(
+    browser, serve, make_standing
+):
+    host = {"host_lane": False, "replicas": 1}
+    first, second = make_standing(host, host)
+    with serve(first) as url, browser.new_page() as page:
+        page.goto(url)
+        news = playwright.expect(page.locator("#news"))
+        news.to_contain_text("every partition has a complete backup", timeout=30_000)
+        second.stop()
+        news.to_contain_text("100.0% of the partitions lack", timeout=30_000)
+
+
 def test_the_page_fits_a_phone(open_page):
     page = open_page(viewport={"width": 360, "height": 740})
 

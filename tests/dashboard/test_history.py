@@ -148,3 +148,23 @@ def test_cache_figures_count_each_host_once(table):
     history.add(101.0, members, table, {})
 
     assert 111 == all_of(history)["caches"]["c"]["loads"]
+
+
+def test_backups_are_complete_only_while_every_host_says_so(table):
+    def poll(*unprotected):
+        reports = {}
+        for each, count in zip([ANN, BOB], unprotected, strict=False):
+            (report,) = told(each).values()
+            engine = {"partitions_served": 8192, "partitions_unprotected": count}
+            report["stats"]["engine"], report["environment"] = engine, {"replicas": 1}
+            reports[each.node_id] = report
+        history.add(1.0, [ANN, BOB], table, reports)
+        return all_of(history)["backups"]
+
+    history = MetricHistory()
+    history.add(0.0, [ANN, BOB], table, told(ANN) | told(BOB))
+
+    assert all_of(history)["backups"] is None
+    assert "25.0% of the partitions lack a complete backup" == poll(0, 4096)["text"]
+    polls = poll(0, 0), poll(0), poll(0)
+    assert [True, True, False] == [each["complete"] for each in polls]

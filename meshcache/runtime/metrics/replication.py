@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from meshcache.hashing import PARTITIONS
+from meshcache.model import Member, NodeId
+
 
 def read_progress(stats: Mapping[str, Any]) -> dict[str, int]:
     """Return a member's figures. The first two are its own, the rest its host's."""
@@ -28,3 +31,31 @@ def describe_progress(members: Iterable[Mapping[str, int]]) -> str:
         "of backup lag": max(row["lag_bytes"] for row in rows),
     }
     return ", ".join(f"{n / 1e6:.1f} MB {name}" for name, n in amounts.items() if n)
+
+
+def measure_unprotected(
+    members: Iterable[Member], reports: Mapping[NodeId, Mapping[str, Any]]
+) -> float | None:
+    """Return the share of partitions without a complete backup; None with `replicas=0`.
+
+    The partitions of a host that has not reported count as unprotected.
+    """
+    if not any(
+        each.get("environment", {}).get("replicas") for each in reports.values()
+    ):
+        return None
+    protected = {
+        member.host_id: engine["partitions_served"] - engine["partitions_unprotected"]
+        for member in members
+        if (report := reports.get(member.node_id))
+        and report.get("environment", {}).get("replicas")
+        and "partitions_served" in (engine := report["stats"].get("engine", {}))
+    }
+    return max(1 - sum(protected.values()) / PARTITIONS, 0.0)
+
+
+def describe_unprotected(share: float) -> str:
+    """Return a sentence about a result of `measure_unprotected`."""
+    if not share:
+        return "every partition has a complete backup"
+    return f"{max(share, 0.001):.1%} of the partitions lack a complete backup"
