@@ -31,6 +31,8 @@ def check_session_backups(**_: object) -> list[checks.CheckMessage]:
     """Warn if the death of one host of several would log users out."""
     alias = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
     is_ours = alias.get("BACKEND", "").startswith("meshcache.")
+    stage = str(alias.get("STAGE")).strip().lower()
+    is_ours &= not stage.startswith(("shadow", "redis"))  # There, Redis answers.
     has_own_node = "node" in (alias.get("OPTIONS") or {})
     if settings.SESSION_ENGINE != _CACHE_SESSIONS or not is_ours or has_own_node:
         return []
@@ -41,7 +43,7 @@ def check_session_backups(**_: object) -> list[checks.CheckMessage]:
     if config is None or not config.seeds or config.replicas:
         return []
     warning = checks.Warning(
-        "Sessions are kept only in meshcache, on several hosts and without backups. "
+        "Sessions are read only from meshcache, on several hosts and without backups. "
         "If a host dies, the users whose sessions it has are logged out.",
         hint="Set MESHCACHE_REPLICAS=1 on every host, or use the session engine "
         "django.contrib.sessions.backends.cached_db.",

@@ -32,6 +32,9 @@ CLUSTER = {"MESHCACHE_SEEDS": "127.0.0.1:9", "MESHCACHE_SECRET": "s" * 32}
     ("settings", "variables", "is_warned"),
     [
         ({}, {}, True),
+        ({"CACHES": {"sessions": OURS | {"STAGE": "shadow"}}}, {}, False),
+        ({"CACHES": {"sessions": OURS | {"STAGE": "REDIS_FIRST"}}}, {}, False),
+        ({"CACHES": {"sessions": OURS | {"STAGE": "mesh-first"}}}, {}, True),
         ({}, {"MESHCACHE_REPLICAS": "1"}, False),
         ({}, {"MESHCACHE_SEEDS": ""}, False),
         ({}, {"MESHCACHE_DISABLE": "1"}, False),

@@ -8,6 +8,7 @@ both are greenlets, as the Redis client needs.
 from __future__ import annotations
 
 import atexit
+import inspect
 import logging
 import os
 import socket
@@ -17,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any, Final, final
 from weakref import WeakKeyDictionary
 
@@ -42,6 +44,12 @@ JOB_INTERVAL: Final = 0.25
 MAX_QUEUED_KEYS: Final = 20_000
 _LOG_INTERVAL: Final = 60.0
 _STOP_TIMEOUT: Final = 1.0
+_MAX_CALLERS: Final = 256
+_CACHE_MODULES: Final = (
+    *("meshcache.", "django.core.cache.", "django.utils.", "django_redis."),
+    *("cachelib.", "flask_caching.", "werkzeug.local."),
+)
+"""The modules that only pass a call on."""
 
 _log = Logger("meshcache.migration")
 _running: Final[set[Monitor]] = set()
@@ -68,6 +76,7 @@ class Monitor:
         self._jobs: deque[tuple[Callable[[], object], int]] = deque()
         self._queued_keys = 0
         self._published: Counts = {}
+        self._callers: set[tuple[str, str]] = set()
         self._process: Process | None = None
         self._reply: Reply | None = None
         self._runtime: Runtime | None = None
@@ -107,9 +116,13 @@ class Monitor:
             _log.log(level, "cache %r in %s: %s", self.name, self.stage, text)
 
     def record_unsupported(self, call: str) -> None:
-        """Count a call that only Redis can answer."""
+        """Count a call that only Redis can answer, and record who makes it."""
         self.start()
         self.figures.count("unsupported", call)
+        place = call, _find_caller()
+        if place in self._callers or len(self._callers) < _MAX_CALLERS:
+            self._callers.add(place)
+            self.figures.count("callers", *place)
 
     def watch(self, cache: Cache) -> None:
         """Count the unanswered reads of *cache* as failures. They look like misses."""
@@ -178,7 +191,10 @@ class Monitor:
                 return job()
         except Exception as error:  # noqa: BLE001 - the thread must go on
             self.figures.count("failures", MESH)
-            self.log(logging.WARNING, "meshcache failed in the background: %s", error)
+            message = "meshcache failed in the background: %s"
+            if self.stage is Stage.SHADOW:
+                message = f"Redis has every write, and only the copy in {message}"
+            self.log(logging.WARNING, message, error)
         return None
 
     # --- reports -----------------------------------------------------------------
@@ -235,6 +251,17 @@ class Monitor:
             return state
         self.ledger.replace_state(state, State.MESH_ONLY, cause)
         return State.MESH_ONLY
+
+
+def _find_caller() -> str:
+    """Return the name of the function that is calling the cache."""
+    for frame, _ in walk_stack(inspect.currentframe()):
+        module = f"{frame.f_globals.get('__name__')}."
+        if module.startswith("asgiref."):  # The caller is on another thread.
+            break
+        if not module.startswith(_CACHE_MODULES):
+            return module + frame.f_code.co_qualname
+    return "async code"
 
 
 def _read_unanswered(cache: Cache) -> int:

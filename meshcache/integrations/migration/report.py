@@ -197,6 +197,10 @@ class _Report:
         if self._is_back:
             return
         if unsupported := sorted(select_counts(counts, "unsupported").items()):
+            for name, _ in unsupported:
+                callers = Counter(select_counts(counts, "callers", name))
+                for caller, count in callers.most_common():
+                    write(f"  {caller} uses {name}: {count_things(count, 'call')}.")
             listed = ", ".join(f"{name} ({count:,})" for name, count in unsupported)
             self.problems.append(
                 f"the site makes calls that meshcache lacks: {listed}. Move them to a "

@@ -49,7 +49,9 @@ AFTER_SYNC: Final = {
 
 def describe_error(error: object) -> str:
     """Return an error with its reason, which redis-py leaves out of its `repr`."""
-    return f"{type(error).__name__} ({str(error).rstrip('.')})"
+    # Our own errors go on to say that a write was not done, but Redis may have it.
+    reason = str(error).partition(", so the write ")[0]
+    return f"{type(error).__name__} ({reason.rstrip('.')})"
 
 
 def parse_stage(value: object, setting: str) -> Stage:

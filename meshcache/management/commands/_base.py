@@ -16,6 +16,9 @@ class MigrationCommand(BaseCommand):
 
     module: Any
 
+    def check(self, *_: Any, **__: Any) -> None:
+        """Run no system checks, because their calls would count as the site's."""
+
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declare the arguments."""
         parser.add_argument("alias", nargs="*", help="By default, all that migrate.")

@@ -18,6 +18,9 @@ from hashlib import md5
 import pytest
 
 from meshcache.integrations import stage_marks
+from meshcache.operations.writes import _unreachable_error
+from meshcache.results import Unreached
+from meshcache.wire.messages import Change
 
 pytest.importorskip("django_redis")
 
@@ -282,6 +285,44 @@ def test_mesh_first_reaches_redis_in_calls_with_a_client(site, is_default):
     with cache.lock("job", timeout=60, client=client):
         assert not old.lock("job").acquire(blocking=False)
     assert "calls that meshcache lacks" in manage("report", fails=True)
+
+
+def test_the_report_names_who_makes_a_call_that_meshcache_lacks(site):
+    cache = site.deploy("shadow")
+
+    def ping():
+        return cache.client.get_client().ping()
+
+    assert [True, True] == [ping(), ping()]
+    line = f"{__name__}.{ping.__qualname__} uses client or get_redis_connection: 2"
+    assert line in manage("report", fails=True)
+
+
+def test_the_report_does_not_count_system_checks_of_its_own(site, monkeypatch):
+    cache = site.deploy("shadow")
+    cache.get("price")
+    monkeypatch.setattr(
+        "django.core.checks.run_checks", lambda **_: cache.client and []
+    )
+    command, output = load_command_class("meshcache", "meshcache_report"), io.StringIO()
+
+    call_command(command, stdout=output, skip_checks=False)
+
+    assert "the step to redis-first is safe" in output.getvalue()
+
+
+def test_the_shadow_does_not_call_a_write_undone(site, monkeypatch, caplog, until):
+    def refuse(*_):
+        raise _unreachable_error(Change(b"c\0k", b"", 0), Unreached("", unknown=False))
+
+    monkeypatch.setattr(meshcache.Cache, "set", refuse)
+    cache = site.deploy("shadow")
+    for key in range(100):
+        cache.set(key, 1)
+
+    until(lambda: "cannot be reached" in caplog.text)
+    assert "Redis has every write" in caplog.text
+    assert "not done" not in caplog.text
 
 
 def test_extensions_exist_only_if_the_old_backend_has_them(site):
