@@ -12,12 +12,15 @@ from typing import Final
 
 from meshcache.host.seals import list_segment_files
 from meshcache.logs import Logger
+from meshcache.store.accounts import count_application_entries
 from meshcache.store.counters import Counted
 from meshcache.store.layout import (
     COPY,
     FLOORS_AT,
+    MAGIC,
     PAGE,
     REMOVED_AT,
+    Layout,
     SharedHeader,
     Words,
 )
@@ -52,9 +55,17 @@ def count_entries(folder: Path) -> int:
             return 0
     count = 0
     for path in list_segment_files(folder):
-        with suppress(OSError, TypeError, IndexError):
-            count += _read_words(path, PAGE)[Words.COUNTERS + Counted.ENTRIES]
+        with suppress(OSError, ValueError, TypeError, IndexError):
+            count += _count_segment(path)
     return count
+
+
+def _count_segment(path: Path) -> int:
+    header = _read_words(path, PAGE)
+    end = Layout.of(header).accounts_end if header[Words.MAGIC] == MAGIC else 0
+    if PAGE < end <= path.stat().st_size:
+        return count_application_entries([_read_words(path, end)])
+    return header[Words.COUNTERS + Counted.ENTRIES]  # Another layout, or damage.
 
 
 def _read_words(path: Path, size: int) -> memoryview[int]:

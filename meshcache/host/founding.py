@@ -33,6 +33,7 @@ from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import make_reserver, read_boot_id
 from meshcache.host.seals import Seal, break_seal, is_unchanged, list_segment_files
 from meshcache.host.upgrade import DAMAGED
+from meshcache.store.accounts import count_application_entries
 from meshcache.store.blocks import Selection
 from meshcache.store.changes import Clock
 from meshcache.store.counters import Counted
@@ -170,7 +171,7 @@ def _rebuild(
 
     Without a reboot the shared part stays, and with it the host's identity and history.
     """
-    entries = sum(map(_count_entries, old.headers))
+    entries = count_application_entries(old.headers)
     end = monotonic() + REBUILD_SECONDS
     with ExitStack() as stack:
         files = [stack.enter_context(p.open("r+b")) for p in list_segment_files(folder)]

@@ -71,10 +71,10 @@ from meshcache.host.seals import write_seal
 from meshcache.host.upgrade import list_earlier_stores, migrate
 from meshcache.host.wakeups import Sleepers, Waker
 from meshcache.logs import Logger
+from meshcache.store.accounts import count_application_entries
 from meshcache.store.changes import Clock
 from meshcache.store.coherence.readers import Readers
 from meshcache.store.coherence.tables import draw_number
-from meshcache.store.counters import Counted
 from meshcache.store.layout import (
     LAYOUT,
     PAGE,
@@ -206,8 +206,8 @@ class StoreHandle:
         self.entries_at_start: Final = self.count_entries()
 
     def count_entries(self) -> int:
-        """Return how many entries the store has, with dead ones and backups."""
-        return sum(h[Words.COUNTERS + Counted.ENTRIES] for h in self.store.headers)
+        """Return how many entries the application has here, with backups."""
+        return count_application_entries(self.store.headers)
 
     def _count_unreserved(self) -> int:
         return self.store.count_unreserved()
@@ -528,7 +528,8 @@ def _check_platform() -> None:
         )
     if not read_boot_id():
         raise StoreUnavailable(
-            "this system provides no boot id, which expiry times need"
+            "this system provides no boot id, which expiry times need; in a systemd "
+            "unit, remove ProcSubset=pid"
         )
 
 

@@ -182,7 +182,8 @@ class Drainer:
         ledger = self._runtime.recovery.ledger
         entries = ledger.unsent_entries
         if machine.partitions_left:
-            entries += count_owned_entries(self._runtime.store)
+            store = self._runtime.store
+            entries += store.discount_entries(count_owned_entries(store))
         if ledger.cut_partitions or machine.outcome is Outcome.TIMED_OUT:
             advice = (
                 "Give stop() more time, or raise the server's graceful timeout, or "
@@ -200,7 +201,8 @@ class Drainer:
     def _warn_of_stranded_entries(self) -> None:
         runtime = self._runtime
         is_clustered = runtime.config.seeds or runtime.has_met_host
-        if is_clustered and (entries := count_owned_entries(runtime.store)):
+        entries = runtime.store.discount_entries(count_owned_entries(runtime.store))
+        if is_clustered and entries:
             _log.warning(
                 "This host is stopping with about %d entries, and no other host is "
                 "there to take them over. They are lost unless it restarts with the "

@@ -24,6 +24,9 @@ PINNED_CACHE: Final = b"meshcache.locks"
 """The cache whose entries are never evicted."""
 
 OTHER_NAME: Final = "(other)"
+_OWN_NAMES: Final = "meshcache.identities", "meshcache.gateways"
+_OWN_SUFFIXES: Final = " (migration)", " (shadow)"
+"""The caches of our own records, and those of a migration from Redis."""
 
 UNASSIGNED: Final = 0
 """The row of migrated entries, until a scrub assigns theirs."""
@@ -218,3 +221,12 @@ def sum_usage(headers: Iterable[memoryview[int]]) -> dict[str, Usage]:
         name: Usage(*map(sum, zip(*rows, strict=True)))
         for name, rows in sorted(found.items())
     }
+
+
+def count_application_entries(headers: Iterable[memoryview[int]]) -> int:
+    """Return the entries of some segments without our own records and known garbage."""
+    return sum(
+        usage.entries
+        for name, usage in sum_usage(headers).items()
+        if name not in _OWN_NAMES and not name.endswith(_OWN_SUFFIXES)
+    )

@@ -29,7 +29,7 @@ from meshcache.store.access import (
     Reserve,
     StoreSteps,
 )
-from meshcache.store.accounts import Usage, sum_usage
+from meshcache.store.accounts import Usage, count_application_entries, sum_usage
 from meshcache.store.backups import BackupTable
 from meshcache.store.blocks import Selection
 from meshcache.store.coherence.copies import Copies, CopySpace
@@ -467,6 +467,11 @@ class Store:
     def has_entries(self) -> bool:
         """Whether any segment has an entry, even a dead one."""
         return any(words[Words.COUNTERS + Counted.ENTRIES] for words in self.headers)
+
+    def discount_entries(self, count: int) -> int:
+        """Return about how many of *count* entries the application would miss."""
+        total = sum(words[Words.COUNTERS + Counted.ENTRIES] for words in self.headers)
+        return -(-count * count_application_entries(self.headers) // max(total, 1))
 
     def count_unreserved(self) -> int:
         """Return the bytes by which the segments may still grow."""

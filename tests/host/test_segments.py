@@ -7,7 +7,7 @@ import pytest
 import meshcache
 from meshcache.clock import monotonic, time_ns
 from meshcache.host.resize import resize_if_needed
-from meshcache.host.stores import open_store
+from meshcache.host.stores import open_store, remove_superseded_stores
 from meshcache.store.layout import Layout, Words, count_segments
 from meshcache.store.listing import list_keys
 from meshcache.store.maintenance import retire_dead
@@ -73,6 +73,20 @@ def test_accounts_follow_a_clear_without_further_writes(path):
 
     assert {"kept": (1, 40, 0, 0)} == place.store.usage()
     place.leave()
+
+
+def test_a_discard_counts_only_the_entries_of_the_application(path, caplog):
+    place = opened(open_store(path, 2 * MB, linger=60))
+    for cache in (b"kept", b"cleared", b"kept (migration)", b"meshcache.identities"):
+        for number in range(14):
+            write(place, b"%s\0%d" % (cache, number), b"v")
+    done(place.store.clear(b"cleared", time_ns()))
+    retire_dead(place.store, monotonic() + 1)
+    place.leave()
+
+    remove_superseded_stores([place.path], "a test")
+
+    assert "Discarded about 14 entries" in caplog.text
 
 
 def test_a_large_store_reserves_memory_in_small_steps(path):

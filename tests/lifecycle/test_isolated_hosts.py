@@ -225,6 +225,7 @@ def test_first_host_is_ready_once_dns_lists_it_or_cannot_be_stale(
 def test_last_host_warns_unless_meant_to_be_alone(make_host, caplog, seeds, warnings):
     node = make_host(seeds=seeds).start()
     Cache("c", node=node).set_many(dict.fromkeys(range(50), 1))
+    Cache("c (migration)", node=node).set_many(dict.fromkeys(range(1000), 0))
 
     node.stop()
 
