@@ -10,7 +10,7 @@ import errno
 import socket
 from _socket import getaddrinfo  # not patched by gevent
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Final, TypeAlias
 
 from meshcache.config.address import parse
@@ -42,6 +42,8 @@ def listen(host: str, port: int) -> Socket | None:
     try:
         listener.setblocking(False)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if listener.family == socket.AF_INET6:  # "::" includes IPv4 on every system.
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.bind(found[4])
         own_ports.add(listener.getsockname()[1])
         listener.listen(BACKLOG)
@@ -92,13 +94,11 @@ def find_default_address() -> str:
 
 def _own_address(family: socket.AddressFamily) -> str | None:
     """Return the address that this machine would send from; sends nothing."""
-    with closing(Socket(family, socket.SOCK_DGRAM)) as probe:
-        try:
-            # A UDP socket picks its source address on connect, without a packet.
-            probe.connect((_DOCUMENTATION_ADDRESSES[family], 9))
-        except OSError:
-            return None
+    with suppress(OSError), closing(Socket(family, socket.SOCK_DGRAM)) as probe:
+        # A UDP socket picks its source address on connect, without a packet.
+        probe.connect((_DOCUMENTATION_ADDRESSES[family], 9))
         return str(probe.getsockname()[0])
+    return None
 
 
 _DOCUMENTATION_ADDRESSES: Final = {

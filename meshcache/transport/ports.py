@@ -23,7 +23,6 @@ from meshcache.transport.binding import (
     choose_wildcard,
     find_default_address,
     listen,
-    own_ports,
     resolve_address,
 )
 from meshcache.transport.sockets import Socket
@@ -56,18 +55,6 @@ def worker_ports(fixed_port: int) -> range:
     if first + RANGE_SIZE > _PORT_COUNT:
         first = fixed_port - RANGE_OFFSET
     return range(first, first + RANGE_SIZE, 2)
-
-
-def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
-    """Bind to an IP address or name; return False if that fails. Port 0 is any."""
-    try:
-        # ZeroMQ takes a name here for a network interface, so it is looked up first.
-        found = resolve_address(host, port)[4][0]
-        bracketed = f"[{found}]" if ":" in str(found) else found
-        listener.bind(f"tcp://{bracketed}:{port or '*'}")
-    except (zmq.ZMQError, OSError):
-        return False
-    return True
 
 
 @final
@@ -112,7 +99,8 @@ class Ports:
         except OSError as error:
             raise ConfigError(
                 f"bind={host!r} cannot be listened on ({error}): use an address of "
-                "this machine, 127.0.0.1 for one host or 0.0.0.0 for a network"
+                "this machine, 127.0.0.1 for one host or 0.0.0.0 for a network; in a "
+                "systemd unit, check RestrictAddressFamilies and SocketBindDeny"
             ) from None
         if public is None:
             public = Address(find_default_address() if wanted.wildcard else host, 0)
@@ -210,12 +198,16 @@ class Ports:
 
     def _bind_control(self, port: int) -> int:
         """Return the port that was bound; 0 if it is not available."""
-        if not bind(self._router, self._host, port):
+        listener = None
+        with suppress(OSError):
+            listener = listen(self._host, port)
+        if listener is None:
             return 0
-        endpoint = self._router.getsockopt_string(zmq.LAST_ENDPOINT)
-        port = int(endpoint.rstrip("\0").rpartition(":")[2])
-        self._bound.add(port)
-        own_ports.add(port)
+        self._bound.add(port := int(listener.getsockname()[1]))
+        # Given an address, libzmq lists the interfaces over netlink, and aborts the
+        # process if a sandbox forbids that. It takes this descriptor over instead.
+        self._router.setsockopt(zmq.USE_FD, listener.detach())
+        self._router.bind(f"tcp://*:{port}")
         return port
 
     def _bind_data(self, port: int) -> int:

@@ -90,7 +90,6 @@ class Sockets:
         self._set_limits(listener, self.data)
         listener.setsockopt(zmq.ROUTER_MANDATORY, 1)
         listener.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        listener.setsockopt(zmq.BACKLOG, 512)
         keep_alive(listener, LISTENER_KEEPALIVE, 2 * LISTENER_KEEPALIVE)
         if self.curve is not None:
             self.curve.configure_server(listener)

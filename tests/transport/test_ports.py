@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
 from meshcache.transport import ports, tunnels
+from meshcache.transport.binding import listen
 from meshcache.transport.ports import worker_ports
 from meshcache.wire.relay import RelayEnvelope, RelayKind, unwrap_frame
 from tests.conftest import find_free_port
@@ -28,7 +30,7 @@ def worker(monkeypatch):
     shared = {"bind": f"127.0.0.1:{find_free_port()}", "data_port": find_free_port()}
     with ExitStack() as stack:
         yield lambda **own: stack.enter_context(
-            closing(Peer(secret=SECRET, **shared, **own))
+            closing(Peer(secret=SECRET, **shared | own))
         )
 
 
@@ -100,7 +102,13 @@ def test_only_the_port_holder_advertises_the_forwarded_port(worker):
     assert {port_of(second.control)} == second.transport.ports
 
 
-def test_sibling_takes_over_both_ports_and_keeps_its_own(worker):
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
+def test_sibling_takes_over_both_ports_and_keeps_its_own(worker, host):
+    try:
+        listen(host.strip("[]"), 0).close()
+    except OSError:
+        pytest.skip("needs IPv6")
+    worker = partial(worker, bind=f"{host}:{find_free_port()}")
     first, second, observer = worker(), worker(), worker(observer=True)
     first.close()
     until(lambda: not second.transport._ports.missing_port, observer, second)
