@@ -55,6 +55,7 @@ nav:
       - guides/redis-clients.md
   - Running it:
       - guides/deploy.md
+      - guides/systemd.md
       - guides/kubernetes.md
       - guides/memory.md
       - guides/monitoring.md

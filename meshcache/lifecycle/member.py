@@ -29,6 +29,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.lifecycle.discovery import DiscoveryThread
 from meshcache.lifecycle.driver import Driver
+from meshcache.lifecycle.sandbox import check_sandbox
 from meshcache.lifecycle.servers.workers import watcher
 from meshcache.lifecycle.sockets import close_inherited
 from meshcache.lifecycle.stores import open_host_store, remove_stores_of_other_secrets
@@ -99,6 +100,7 @@ class ClusterRunner(Runner):
         """
         self._handle = handle = open_host_store(self._config, is_passive=is_passive)
         try:
+            check_sandbox(self._config, handle.path)
             if (
                 self._config.observer
                 and handle.path

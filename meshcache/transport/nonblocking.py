@@ -49,12 +49,16 @@ class Part(NamedTuple):
     source: int
 
 
+def find_library() -> str:
+    """Return the path of pyzmq's extension."""
+    return str(sys.modules[zmq.zmq_poll.__module__].__file__)
+
+
 @cache
 def _load_library() -> ctypes.PyDLL | None:
     """Return the functions that pyzmq's extension is linked with."""
     try:
-        path = sys.modules[zmq.zmq_poll.__module__].__file__
-        library = ctypes.PyDLL(str(path), use_errno=True)
+        library = ctypes.PyDLL(find_library(), use_errno=True)
         for name, (result, *arguments) in _SIGNATURES.items():
             function = getattr(library, name)
             function.restype, function.argtypes = result, arguments
