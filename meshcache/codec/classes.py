@@ -28,7 +28,7 @@ def get_class_name(cls: type[Any]) -> str:
 
 def has_unique_name(cls: type[Any]) -> bool:
     """Return whether the name of *cls* identifies it uniquely in every process."""
-    at_a_prompt = get_class_name(cls).startswith(f"{_MAIN}:")
+    at_a_prompt = cls.__module__ in _MAINS and get_main_module_name() == _MAIN
     return not at_a_prompt and "<locals>" not in cls.__qualname__
 
 
@@ -54,6 +54,14 @@ def get_imported(name: str) -> Any:
 def is_resolvable(cls: type[Any]) -> bool:
     """Return whether `find_class` resolves the name of *cls* to *cls*."""
     return _find_in_module(cls.__module__, cls.__qualname__) is cls
+
+
+def is_generated(cls: type[Any]) -> bool:
+    """Return whether a call such as `create_model` made *cls*, and no module has it."""
+    if "<locals>" in cls.__qualname__ or "[" in cls.__name__ or is_resolvable(cls):
+        return False
+    members = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    return not any(member is cls for member in [*members.values()])
 
 
 def _find_in_module(module: str, qualified: str) -> type[Any] | None:

@@ -128,7 +128,7 @@ def list_dataclass_fields(cls: type[Any]) -> tuple[str, ...] | None:
 def list_record_fields(cls: type[Any]) -> tuple[str, ...] | None:
     """Return the fields of a dataclass, an attrs class or a pydantic model."""
     if _is_model(cls):
-        return tuple(cls.__pydantic_fields__)
+        return tuple(getattr(cls, "__pydantic_fields__", ()))  # BaseModel has none.
     if "__attrs_attrs__" in cls.__dict__:
         return tuple(field.name for field in cls.__attrs_attrs__)
     return list_dataclass_fields(cls)
@@ -249,11 +249,12 @@ def _make_layout(
     form: Form, cls: type[Any], fields: tuple[str, ...], attributes: Iterable[str]
 ) -> FieldLayout | None:
     """Return the layout of a record, unless it has slots other than *attributes*."""
-    kept = _list_allowed_attributes(cls, attributes)
-    return FieldLayout(form, fields, kept) if _list_slots(cls) <= kept else None
+    kept = list_allowed_attributes(cls, attributes)
+    return FieldLayout(form, fields, kept) if list_slots(cls) <= kept else None
 
 
-def _list_allowed_attributes(cls: type[Any], names: Iterable[str]) -> frozenset[str]:
+def list_allowed_attributes(cls: type[Any], names: Iterable[str]) -> frozenset[str]:
+    """Return *names*, and the attributes that are no part of an instance's state."""
     return _IGNORED_ATTRIBUTES.union(names, list_cached_properties(cls))
 
 
@@ -262,8 +263,8 @@ def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], N
 
     A `cached_property` is allowed; see `keep_attributes`.
     """
-    kept = _list_allowed_attributes(cls, names)
-    slots = _list_slots(cls) - kept
+    kept = list_allowed_attributes(cls, names)
+    slots = list_slots(cls) - kept
     if not slots and not cls.__dictoffset__:
         return lambda _instance: None
 
@@ -293,7 +294,8 @@ def list_cached_properties(cls: type[Any]) -> dict[str, Callable[[Any], object]]
     }
 
 
-def _list_slots(cls: type[Any]) -> frozenset[str]:
+def list_slots(cls: type[Any]) -> frozenset[str]:
+    """Return the names of the slots of *cls* and its bases."""
     names: set[str] = set()
     for base in cls.__mro__:
         slots = vars(base).get("__slots__", ())
@@ -330,7 +332,7 @@ def _make_model_converter(
     cls: type[Any], name: str, fields: frozenset[str], *, as_key: bool
 ) -> Converter:
     """Return the converter for a model: the state that pydantic pickles."""
-    order, slots = tuple(cls.__pydantic_fields__), _list_slots(cls) - {*_MODEL_STATE}
+    order, slots = tuple(cls.__pydantic_fields__), list_slots(cls) - {*_MODEL_STATE}
     allowed = fields.union(list_cached_properties(cls))
     base = sys.modules["pydantic"].BaseModel
     is_root = cls.__pydantic_root_model__  # It has no slots for the last two.
@@ -375,7 +377,7 @@ _HEAP_TYPE: Final = 1 << 9
 _IMMUTABLE_TYPE: Final = 1 << 8
 
 
-def _is_python_class(cls: type[Any]) -> bool:
+def is_python_class(cls: type[Any]) -> bool:
     """Return whether Python code defines *cls*. A C class may have hidden state."""
     flags = cls.__flags__ & (_HEAP_TYPE | _IMMUTABLE_TYPE)
     return flags == _HEAP_TYPE and "n_sequence_fields" not in vars(cls)
@@ -447,7 +449,7 @@ def make_subclass_converter(cls: type[Any], name: str) -> Converter | None:
         return None
     expected, plain, rebuild = _BASES[built_in]
     above = cls.__mro__[: cls.__mro__.index(built_in)]
-    if not all(map(_is_python_class, above)) or not _can_rebuild(cls, built_in):
+    if not all(map(is_python_class, above)) or not _can_rebuild(cls, built_in):
         return None
     check = _make_state_check(cls, ())
     if is_named_tuple(cls):

@@ -10,6 +10,7 @@ from collections import deque
 from reprlib import repr as repr_of
 from typing import TYPE_CHECKING, Any, Final, final
 
+from meshcache.codec.classes import is_generated
 from meshcache.codec.converters import list_record_fields
 from meshcache.codec.field_types import format_secret_registration
 from meshcache.codec.library import find_library_converter
@@ -81,6 +82,11 @@ def _explain_by_name(cls: type[Any]) -> tuple[str, str] | None:
             "Leave it out or, if all processes of the cluster may read it, call at "
             f"import time: {line}"
         )
+    if list_record_fields(cls) is not None and is_generated(cls):
+        return "which other processes cannot find by its name", (
+            "Return its fields as a dict, or define the class at the top level of a "
+            "module."
+        )
     for base in cls.__mro__:
         name = f"{base.__module__.partition('.')[0]}.{base.__name__}"
         if name in _REMEDIES:
@@ -124,6 +130,8 @@ def _explain_by_kind(cls: type[Any]) -> tuple[str, str]:
 
 _UNSUPPORTED: Final = "which the codec does not support"
 _REMEDIES: Final = {
+    "_io.BytesIO": "Call .getvalue().",
+    "_io.StringIO": "Call .getvalue().",
     "django.Model": 'Return its fields as a dict, or use codec="pickle".',
     "django.QuerySet": 'Return list(queryset.values()), or use codec="pickle".',
     "django.Promise": "Convert it to str.",

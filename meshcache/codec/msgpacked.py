@@ -125,8 +125,8 @@ class MsgpackCodec:
             if not is_reproducible(error, self._pack, value, limit, head):
                 raise
             raise SerializationError(
-                f"The {format_class(type(value))} cannot be encoded; it nests too "
-                f"deeply, contains itself or is too long ({format_error(error)})"
+                f"The {format_class(type(value))} cannot be encoded: "
+                f"{format_error(error)}"
             ) from error
 
     def holds_arrays(self, data: bytes) -> bool:

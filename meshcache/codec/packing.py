@@ -96,7 +96,9 @@ def _walk(  # noqa: C901, PLR0912 - one loop, since calls would double its time
                 stack.append((iter(items), item, len(out) + skipped))
                 out += header
                 if len(stack) > MAX_DEPTH:
-                    raise ValueError(f"it has {MAX_DEPTH} or more levels")
+                    raise ValueError(
+                        f"it nests too deeply ({MAX_DEPTH} levels), or contains itself"
+                    )
                 break
         else:
             _, container, start = stack.pop()

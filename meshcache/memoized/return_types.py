@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from inspect import unwrap
+from itertools import filterfalse
 from types import SimpleNamespace
 from typing import (
     Any,
@@ -34,7 +35,12 @@ from typing import (
 )
 from weakref import WeakSet
 
-from meshcache.codec.classes import find_class, get_class_name, is_resolvable
+from meshcache.codec.classes import (
+    find_class,
+    get_class_name,
+    is_generated,
+    is_resolvable,
+)
 from meshcache.codec.converters import (
     Converter,
     list_cached_properties,
@@ -98,14 +104,21 @@ class AnnotatedTypes:
         return None if cls is None else self.find_by_class(cls)
 
     def _find_class(self, name: str) -> type[Any] | None:
-        # Search again only if a module was imported since the last search.
-        if name not in self._classes and self._modules != len(sys.modules):
+        if name not in self._classes and self._may_be_new(name):
             modules = len(sys.modules)
             scope = getattr(unwrap(self._function), "__globals__", {})
             self._classes = _collect_classes(_read_return_hint(self._function), scope)
             _searched.add(self)
             self._modules = modules
         return self._classes.get(name)
+
+    def _may_be_new(self, name: str) -> bool:
+        """Return whether a module or this subclass has come since the last search."""
+        if self._modules != len(sys.modules):
+            return True
+        cls = find_class(name)
+        bases = () if cls is None or get_class_name(cls) != name else cls.__mro__
+        return any(self._classes.get(get_class_name(base)) is base for base in bases)
 
 
 def _get_generic_origin(cls: type[Any]) -> Any:
@@ -192,7 +205,11 @@ def _collect_classes(
             name = get_class_name(hint)
             if name not in found or is_resolvable(hint):
                 found[name] = hint
-            todo += *type.__subclasses__(hint), _get_generic_origin(hint)
+            # A name cannot say which of the classes from one factory a result has.
+            subclasses: Iterable[type] = filterfalse(
+                is_generated, type.__subclasses__(hint)
+            )
+            todo += *subclasses, _get_generic_origin(hint)
             todo += _read_field_hints(hint)
             for function in list_cached_properties(hint).values():
                 todo += _read_return_hint(function)
