@@ -14,9 +14,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import cached_property, partial
 from typing import (
     Any,
+    Concatenate,
     Final,
     ParamSpec,
     Protocol,
+    TypeAlias,
     TypeVar,
     Unpack,
     cast,
@@ -133,18 +135,25 @@ class IgnoringMemoizer(Protocol):
     def __call__(self, function: Callable[P, R], /) -> IgnoringMemoized[P, R]: ...
 
 
+BatchFunction: TypeAlias = (
+    Callable[Concatenate[list[Key], ...], R]
+    | Callable[Concatenate[Any, list[Key], ...], R]
+)
+"""A function or a method that takes a list of keys first."""
+
+
 class ManyMemoizer(Protocol):
     """The decorator that `memoize_many(...)` returns."""
 
     @overload
     def __call__(
         self,
-        function: Callable[[list[Key]], Coroutine[Any, Any, Mapping[Key, Value]]],
+        function: BatchFunction[Key, Coroutine[Any, Any, Mapping[Key, Value]]],
         /,
     ) -> AsyncManyMemoized[Key, Value]: ...
     @overload
     def __call__(
-        self, function: Callable[[list[Key]], Mapping[Key, Value]], /
+        self, function: BatchFunction[Key, Mapping[Key, Value]], /
     ) -> ManyMemoized[Key, Value]: ...
 
 
@@ -983,7 +992,9 @@ class Cache:
         - `maxsize`, `typed`: accepted as by `lru_cache`, also by position. A maxsize of
           0 stores nothing; other values have no effect, which is logged.
         - `cache_if`: a function of the result that returns whether to store it.
-        - `load_timeout`: seconds to wait for another caller's load.
+        - `load_timeout`: seconds after which a caller that waits for another's load
+          raises `LoadTimeout`; by default the node's setting, 30 s. If you set either,
+          an async function is also cancelled after that time.
 
         Args:
             function: the function. Its arguments need a stable encoding.
@@ -1008,12 +1019,12 @@ class Cache:
     @overload
     def memoize_many(
         self,
-        function: Callable[[list[Key]], Coroutine[Any, Any, Mapping[Key, Value]]],
+        function: BatchFunction[Key, Coroutine[Any, Any, Mapping[Key, Value]]],
         /,
     ) -> AsyncManyMemoized[Key, Value]: ...
     @overload
     def memoize_many(
-        self, function: Callable[[list[Key]], Mapping[Key, Value]], /
+        self, function: BatchFunction[Key, Mapping[Key, Value]], /
     ) -> ManyMemoized[Key, Value]: ...
     @overload
     def memoize_many(self, /, **options: Unpack[ManyOptions]) -> ManyMemoizer: ...
@@ -1026,7 +1037,8 @@ class Cache:
         """Cache the results of a batch function, one entry per key.
 
         The function takes a list of keys and returns a dict. It is called with only the
-        missing keys; see `get_or_load_many`.
+        missing keys; see `get_or_load_many`. Further arguments, and the `self` of a
+        method, are a part of each key.
 
         Args:
             function: the batch function.

@@ -24,7 +24,13 @@ from itertools import product
 from math import prod
 from typing import Any, Final, TypeAlias
 
-from meshcache.codec.keys import decode_key, encode_key, join_elements, split_elements
+from meshcache.codec.keys import (
+    MAX_KEY_BYTES,
+    decode_key,
+    encode_key,
+    join_elements,
+    split_elements,
+)
 from meshcache.codec.scalars import REAL_DATES, pack_zone, unpack_zone
 from meshcache.errors import KeyRefused, ValueTooLarge
 
@@ -39,12 +45,15 @@ PLAIN_FORM: Final[Form] = frozenset()
 MAX_KEYS: Final = 1024
 """The most keys that one call may have in all its forms."""
 
+MAX_BYTES: Final = MAX_KEYS * MAX_KEY_BYTES
+"""The size of all those keys together, before they are shortened."""
+
 ARGUMENTS: Final = "arguments"
 """The place of a tuple whose items have a place each."""
 
 _AS_IS: Final[Style] = "plain", b""
 _MAY_HAVE_STYLES: Final = re.compile(b"[EMOQSVZ]")
-_CONTAINERS: Final = b"([{<|@KV"
+_CONTAINERS: Final = b"([{<|@KRV"
 
 
 class TooManyKeys(Exception):
@@ -85,7 +94,9 @@ def apply_form(plain: bytes, form: Form, place: str = "") -> set[bytes]:
 
 def combine(choices: Sequence[set[bytes]]) -> Iterable[tuple[bytes, ...]]:
     """Return the product of *choices*, or raise `TooManyKeys`."""
-    if prod(map(len, choices)) > MAX_KEYS:
+    count = prod(map(len, choices))
+    size = sum(len(next(iter(options), b"")) for options in choices)
+    if count > MAX_KEYS or (count - 1) * size > MAX_BYTES:
         raise TooManyKeys
     return product(*choices)
 
@@ -93,7 +104,7 @@ def combine(choices: Sequence[set[bytes]]) -> Iterable[tuple[bytes, ...]]:
 def _list_parts(key: bytes, place: str) -> list[tuple[bytes, str]]:
     """Return the elements of a container, with their places."""
     parts = split_elements(key[1:])
-    if place == ARGUMENTS or key[0] in b"@KV":
+    if place == ARGUMENTS or key[0] in b"@KRV":
         places = len(parts)
     else:
         places = 2 if key[:1] == b"{" else 1

@@ -18,8 +18,12 @@ it can be decoded, so that an owner can run a loader from the key alone.
     a database driver's class
                V  class, the payload that it has as a value
     any class  K  class, the result of its `__cache_key__`; cannot be decoded
-    a subclass of str, bytes, int or float, only in `encode_argument`
-               S  class, its content; cannot be decoded
+
+Only `encode_argument` makes these, and they cannot be decoded:
+
+    a subclass of str, bytes, int or float    S  class, its content
+    other records and containers (`contents`) R  class, its content
+    an array, a frame, very long text         #  the digest of its encoding
 
 `n`, `F` and `T` are None, False and True; the other letters are those of `scalars`.
 
@@ -28,19 +32,30 @@ Keys compare by representation, not by `==`: 0.0 and -0.0 differ, and so do
 merging different ones would give a wrong answer. Dicts and sets ignore order. asyncpg's
 UUID and psycopg2's `bytea` have the keys of a standard UUID and of bytes.
 
+Arguments can also differ in *details*, which separate their results but not their
+invalidations: the definition of a class whose name is ambiguous, which fields of a
+model were set, or the order of a dict in it. See `Detailed`.
+
 Other types raise `KeyRefused`. The format is fixed by tests/codec/vectors/keys.txt:
 changing it would make a running cluster's entries unreachable.
 """
 
 from __future__ import annotations
 
-from contextvars import ContextVar
+from contextlib import suppress
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
+from marshal import dumps
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
+from meshcache.codec.contents import (
+    compute_digest,
+    find_array_reader,
+    find_content_reader,
+    find_state_reader,
+)
 from meshcache.codec.converters import (
     Converter,
     Kind,
@@ -51,6 +66,7 @@ from meshcache.codec.converters import (
     make_record_converter,
     make_subclass_converter,
 )
+from meshcache.codec.definitions import distinguish_class
 from meshcache.codec.diagnostics import format_class, format_error, format_value
 from meshcache.codec.drivers import find_driver_converter, is_bytea
 from meshcache.codec.library import find_library_converter, is_immutable
@@ -74,9 +90,40 @@ MAX_KEY_BYTES: Final = 65_536
 _FLOAT: Final = Struct(">d")
 _LONG: Final = 0xFF
 _LONG_SIZE: Final = 4
+LONG_HEADER_BYTES: Final = 1 + _LONG_SIZE
+"""What precedes a long element of a container."""
 _SHORT: Final = [bytes([size]) for size in range(_LONG)]
 
-_is_argument: Final = ContextVar("meshcache_is_argument", default=False)
+_MAX_CONTAINER_BYTES: Final = 2**32 - 2**28
+"""The encoding of one container of an argument must fit a length of four bytes."""
+_PLAIN_MARSHAL: Final = 2
+"""The last format of `marshal` that does not record which objects are shared."""
+_FLAT_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
+_FLAT_SLICE: Final = 512
+"""Items of a long list that the compiled encoder gets at once."""
+
+
+class Detailed(NamedTuple):
+    """An argument's encoding, and the digest of the details that this leaves out."""
+
+    encoded: bytes
+    details: bytes
+
+
+@final
+class _Details(list[object]):
+    """The details of all parts of an argument, in order.
+
+    They count only if `are_needed`, so other keys stay as earlier releases have them.
+    """
+
+    are_needed = False
+    is_attribute = False
+    """Set within `_add_attributes`, which must not follow a cycle of attributes."""
+
+
+_Collected: TypeAlias = _Details | None
+"""None while a key of a `Cache` is encoded."""
 
 
 @native.encoder
@@ -99,7 +146,7 @@ def encode_key(value: Any, *, name: str = "key") -> bytes:
         data = b"i%x" % value
     else:
         try:
-            data = _encode(value, 0)
+            data = _encode(value, 0, None)
         except _UnsupportedKey as unsupported:
             raise KeyRefused(unsupported.explain(name)) from None
     if len(data) > MAX_KEY_BYTES:
@@ -107,39 +154,36 @@ def encode_key(value: Any, *, name: str = "key") -> bytes:
     return data
 
 
-def encode_argument(value: Any, *, name: str = "key") -> bytes:
-    """Do `encode_key`, but also accept scalars such as Django's `SafeString`.
+@native.encoder
+def encode_argument(value: Any, *, name: str = "key") -> bytes | Detailed:
+    """Do `encode_key` for plain data of any size, whether it is mutable or not.
 
-    A cache's own keys exclude those, since deleting the equal string would miss them.
+    That includes scalars such as Django's `SafeString`. A cache's own keys exclude
+    those, since deleting the equal string would miss them.
     """
+    details = _Details()
     try:
-        return encode_key(value)
-    except KeyRefused:
-        token = _is_argument.set(True)
-    try:
-        return encode_key(value, name=name)
-    finally:
-        _is_argument.reset(token)
+        if type(value) is tuple:  # Nearly every call, so it saves two frames.
+            data = _encode_elements(b"(", value, 0, details, _index)
+        else:
+            data = _encode(value, 0, details)
+    except _UnsupportedKey as unsupported:
+        raise KeyRefused(unsupported.explain(name)) from None
+    if len(data) > MAX_KEY_BYTES:
+        data = _shorten_text(data, details)
+    if details.are_needed:
+        return Detailed(data, compute_digest([dumps(details[:], _PLAIN_MARSHAL)]))
+    return data
 
 
-@final
-class ArgumentKey:
-    """A key that has the encoding of *value* as an argument, and is equal to it."""
+def strip_details(encoding: bytes | Detailed) -> bytes:
+    """Return the part of an argument's encoding by which it is invalidated."""
+    return encoding if isinstance(encoding, bytes) else encoding.encoded
 
-    __slots__ = ("encoded", "value")
 
-    def __init__(self, value: object) -> None:
-        self.value: Final = value
-        self.encoded: Final = encode_argument(value)
-
-    def __eq__(self, other: object) -> bool:
-        return self.value == (other.value if type(other) is ArgumentKey else other)
-
-    def __hash__(self) -> int:
-        return hash(self.value)
-
-    def __repr__(self) -> str:
-        return repr(self.value)
+def digest_key(encoded: bytes) -> bytes:
+    """Return the short key that stands for an encoded one."""
+    return b"#" + compute_digest([encoded])
 
 
 def _full_key(prefix: bytes, key: object) -> tuple[bytes, int]:
@@ -189,14 +233,16 @@ def _explain_size(size: int) -> str:
 # --- encoding --------------------------------------------------------------------
 
 
-def _encode(value: object, depth: int) -> bytes:
-    cls = type(value)
-    encoder = _ENCODERS.get(cls)
-    return encoder(value, depth) if encoder else _encode_object(cls, value, depth)
+def _encode(value: object, depth: int, details: _Collected) -> bytes:
+    return _ENCODERS.get(type(value), _encode_object)(value, depth, details)
 
 
 def _encode_elements(
-    tag: bytes, values: Iterable[Any], depth: int, step: Callable[[int], str]
+    tag: bytes,
+    values: Iterable[Any],
+    depth: int,
+    details: _Collected,
+    step: Callable[[int], str],
 ) -> bytes:
     """Encode *tag* and the elements; *step* gives an element's path for errors."""
     if depth >= MAX_KEY_DEPTH:
@@ -214,17 +260,42 @@ def _encode_elements(
             elif cls is int:
                 data = b"i%x" % value
             else:
-                data = _encode(value, depth + 1)
-            size = len(data)
+                data = _ENCODERS.get(cls, _encode_object)(value, depth + 1, details)
+            if (size := len(data)) > MAX_KEY_BYTES and details is not None:
+                size = len(data := _shorten_text(data, details))
             parts.append(_SHORT[size] + data if size < _LONG else _prefix_long(data))
             total += size
-            if total > MAX_KEY_BYTES:
+            if total > (MAX_KEY_BYTES if details is None else _MAX_CONTAINER_BYTES):
                 # Lists that share their items can expand beyond available memory.
                 raise ValueTooLarge(_explain_size(total))
     except _UnsupportedKey as unsupported:
         unsupported.path.append(step(len(parts) - 1))
         raise
     return b"".join(parts)
+
+
+def _shorten_text(data: bytes, details: _Details) -> bytes:
+    """Replace a long str or bytes by its digest. `forms` must see into containers."""
+    details.are_needed = True
+    return digest_key(data) if data[0] in b"sb" else data
+
+
+@native.encoder
+def _encode_if_compiled(_value: object) -> bytes:
+    """Return the key of *value* if the compiled encoder can make it; else nothing."""
+    return b""
+
+
+def _encode_list(values: list[Any], depth: int, details: _Collected) -> bytes:
+    is_allowed = details is not None and depth < MAX_KEY_DEPTH
+    if is_allowed and _FLAT_TYPES.issuperset(map(type, values)):
+        if data := _encode_if_compiled(values):
+            return data
+        starts = range(0, len(values), _FLAT_SLICE)
+        parts = [_encode_if_compiled(values[at : at + _FLAT_SLICE]) for at in starts]
+        if all(parts):
+            return b"[" + b"".join(part[1:] for part in parts)
+    return _encode_elements(b"[", values, depth, details, _index)
 
 
 def join_elements(keys: Iterable[bytes]) -> bytes:
@@ -242,34 +313,43 @@ def _prefix_long(data: bytes) -> bytes:
 
 
 _index: Final = "[{}]".format
+_any_index: Final = "[...]".format
+_no_step: Final = "".format
 
 
 def _encode_set(
-    tag: bytes, values: set[object] | frozenset[object], depth: int
+    tag: bytes, values: set[object] | frozenset[object], depth: int, details: _Collected
 ) -> bytes:
-    elements = [
-        _encode_elements(b"", (value,), depth, lambda _: "[...]") for value in values
-    ]
+    elements, found = [], []
+    start = len(details or ())
+    for value in values:
+        elements.append(_encode_elements(b"", (value,), depth, details, _any_index))
+        if details and len(details) > start:  # Their order must not be the set's.
+            found.append(dumps((elements[-1], details[start:]), _PLAIN_MARSHAL))
+            del details[start:]
+    if found and details is not None:
+        details.append(sorted(found))
     return tag + b"".join(sorted(elements))
 
 
-def _encode_dict(value: dict[object, object], depth: int) -> bytes:
-    return b"{" + b"".join(sorted(_encode_pair(pair, depth) for pair in value.items()))
-
-
-def _encode_pair(pair: tuple[object, object], depth: int) -> bytes:
+def _encode_dict(value: dict[object, object], depth: int, details: _Collected) -> bytes:
     def step(index: int) -> str:
-        return f"[{format_value(pair[0])}]" if index else ".keys()"
+        return f"[{format_value([*value][len(pairs)])}]" if index else ".keys()"
 
-    return _encode_elements(b"", pair, depth, step)
+    pairs: list[bytes] = []
+    for pair in value.items():
+        pairs.append(_encode_elements(b"", pair, depth, details, step))  # noqa: PERF401
+    if details is not None and len(pairs) > 1:
+        details.append(sorted(range(len(pairs)), key=pairs.__getitem__))
+    return b"{" + b"".join(sorted(pairs))
 
 
 def _make_scalar_encoder(
     code: int, pack: Callable[[Any], bytes]
-) -> Callable[[Any, int], bytes]:
+) -> Callable[[Any, int, _Collected], bytes]:
     tag = bytes([code])
 
-    def encode(value: object, _depth: int) -> bytes:
+    def encode(value: object, _depth: int, _details: _Collected) -> bytes:
         try:
             return tag + pack(value)
         except ValueError as error:
@@ -278,41 +358,66 @@ def _make_scalar_encoder(
     return encode
 
 
-_ENCODERS: Final[dict[type[Any], Callable[[Any, int], bytes]]] = {
-    type(None): lambda _value, _depth: b"n",
-    bool: lambda value, _depth: b"T" if value else b"F",
-    int: lambda value, _depth: b"i%x" % value,
-    float: lambda value, _depth: b"f" + _FLOAT.pack(value),
-    str: lambda value, _depth: b"s" + value.encode("utf-8", "surrogatepass"),
-    bytes: lambda value, _depth: b"b" + value,
-    tuple: lambda value, depth: _encode_elements(b"(", value, depth, _index),
-    list: lambda value, depth: _encode_elements(b"[", value, depth, _index),
+_ENCODERS: Final[dict[type[Any], Callable[[Any, int, _Collected], bytes]]] = {
+    type(None): lambda _value, _depth, _details: b"n",
+    bool: lambda value, _depth, _details: b"T" if value else b"F",
+    int: lambda value, _depth, _details: b"i%x" % value,
+    float: lambda value, _depth, _details: b"f" + _FLOAT.pack(value),
+    str: lambda value, _depth, _details: b"s" + value.encode("utf-8", "surrogatepass"),
+    bytes: lambda value, _depth, _details: b"b" + value,
+    tuple: lambda value, depth, details: _encode_elements(
+        b"(", value, depth, details, _index
+    ),
+    list: _encode_list,
     dict: _encode_dict,
-    ArgumentKey: lambda key, _depth: key.encoded,
-    set: lambda value, depth: _encode_set(b"<", value, depth),
-    frozenset: lambda value, depth: _encode_set(b"|", value, depth),
+    set: lambda value, depth, details: _encode_set(b"<", value, depth, details),
+    frozenset: lambda value, depth, details: _encode_set(b"|", value, depth, details),
     **{
         scalar.cls: _make_scalar_encoder(scalar.code, scalar.pack) for scalar in SCALARS
     },
 }
 
 
-def _encode_object(cls: type[Any], value: Any, depth: int) -> bytes:
+def _encode_object(value: Any, depth: int, details: _Collected) -> bytes:
     """Encode an instance of a class that is not built in."""
-    if hasattr(cls, "__cache_key__"):
-        return _encode_opaque(cls, value.__cache_key__, depth)
-    if (real := find_standard_class(cls)) is not cls:
-        return _ENCODERS[real](value, depth)
+    cls: Any = type(value)
+    # A failing `hasattr` is slow for a pydantic model.
+    if hasattr(cls, "__cache_key__") if type(cls) is type else _has_key_method(cls):
+        return _encode_opaque(value, depth, details)
+    return _choose_encoder(cls)(value, depth, details)
+
+
+def _has_key_method(cls: type[Any]) -> bool:
+    try:
+        type.__getattribute__(cls, "__cache_key__")
+    except AttributeError:
+        return False
+    return True
+
+
+@lru_cache(maxsize=256)
+def _choose_encoder(cls: Any) -> Callable[[Any, int, _Collected], bytes]:
+    real: Any = find_standard_class(cls)
+    if real is not cls:
+        return _ENCODERS[real]
     if issubclass(cls, type):
-        return b"Y" + _get_key_name(value).encode("utf-8", "surrogatepass")
+        return _encode_class
     if issubclass(cls, Enum):
-        return _encode_elements(
-            b"E", (_get_key_name(cls), _get_enum_token(value)), depth, _index
-        )
+        return _encode_member
     names = list_dataclass_fields(cls)
-    if names is None or not cls.__dataclass_params__.frozen:
-        return _encode_payload(cls, value, depth)
-    return _encode_dataclass(cls, value, sorted(names), depth)
+    if names is not None and cls.__dataclass_params__.frozen:
+        return partial(_encode_dataclass, sorted(names))
+    is_record = bool(find_state_reader(cls)) and not is_frozen_model(cls)
+    return _encode_record if is_record else _encode_payload
+
+
+def _encode_class(cls: type[Any], _depth: int, details: _Collected) -> bytes:
+    return b"Y" + _get_key_name(cls, details).encode("utf-8", "surrogatepass")
+
+
+def _encode_member(member: Enum, depth: int, details: _Collected) -> bytes:
+    parts = _get_key_name(type(member), details), _read(enum_token, member)
+    return _encode_elements(b"E", parts, depth, details, _index)
 
 
 @lru_cache(maxsize=256)
@@ -334,56 +439,120 @@ def _find_scalar_converter(cls: type[Any]) -> Converter | None:
     return None if name is None else make_subclass_converter(cls, name)
 
 
-def _encode_payload(cls: Any, value: Any, depth: int) -> bytes:
+def _encode_payload(value: Any, depth: int, details: _Collected) -> bytes:
+    cls: Any = type(value)
     if cls is memoryview and is_bytea(value):
         return b"b" + bytes(value)
     tag, converter = b"V", _find_immutable_converter(cls)
-    if converter is None and _is_argument.get():
+    if converter is None and details is not None:
         tag, converter = b"S", _find_scalar_converter(cls)
+        if converter is None:
+            return _encode_content(value, depth, details)
     if converter is None:
-        raise _UnsupportedKey(*_explain_type(cls))
-    try:
-        payload = converter.to_payload(value)
-    except ValueError as error:
-        raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
-    return _encode_elements(tag, (converter.name, payload), depth, lambda _: "")
+        raise _UnsupportedKey(*_explain_mutable(cls))
+    if details is not None and not is_immutable(converter.name):
+        _add_class(details, cls, converter.name)
+    parts = converter.name, _read(converter.to_payload, value)
+    return _encode_elements(tag, parts, depth, details, _no_step)
 
 
-def _encode_opaque(cls: type[Any], token: object, depth: int) -> bytes:
-    accessor = ".__cache_key__"
+def _encode_content(value: Any, depth: int, details: _Details) -> bytes:
+    cls: Any = type(value)
+    details.are_needed = True
+    if read := find_array_reader(cls):
+        parts = _read(read, value)
+        return digest_key(_encode_elements(b"R", parts, depth, details, _no_step))
+    if read := find_content_reader(cls):
+        parts = _get_key_name(cls, details), _read(read, value)
+        return _encode_elements(b"R", parts, depth, details, _no_step)
+    raise _UnsupportedKey(*_explain_type(cls))
+
+
+def _encode_record(value: Any, depth: int, details: _Collected) -> bytes:
+    """Encode all attributes: the class, their sorted names, and their values."""
+    cls: Any = type(value)
+    if details is None or (read_state := find_state_reader(cls)) is None:
+        raise _UnsupportedKey(*_explain_mutable(cls))
+    state = read_state(value)
+    given = state.pop("__pydantic_fields_set__", ())
+    names, head, order = _arrange_record(_get_key_name(cls, details), *state)
+    details += order, sorted(map(str.__str__, given))
+    details.are_needed = True
+    values = map(state.__getitem__, names)
+    return _encode_elements(head, values, depth, details, lambda at: f".{names[at]}")
+
+
+@lru_cache(maxsize=256)
+def _arrange_record(name: str, *attributes: str) -> tuple[list[str], bytes, str]:
+    """Return the sorted *attributes*, the start of the key, and their given order."""
+    names = sorted(attributes)
+    head = encode_key(name), digest_key(ascii(names).encode())
+    order = sorted(range(len(names)), key=attributes.__getitem__)
+    return names, b"R" + join_elements(head), ascii(order)
+
+
+def _encode_opaque(value: Any, depth: int, details: _Collected) -> bytes:
+    accessor, token = ".__cache_key__", value.__cache_key__
     if callable(token) and not isinstance(token, type):
         accessor, token = accessor + "()", token()
-    return _encode_elements(
-        b"K", (_get_key_name(cls), token), depth, lambda _: accessor
-    )
+    parts = _get_key_name(type(value), details), token
+    return _encode_elements(b"K", parts, depth, details, accessor.format)
 
 
 def _encode_dataclass(
-    cls: type[Any], value: Any, names: list[str], depth: int
+    names: list[str], value: Any, depth: int, details: _Collected
 ) -> bytes:
     """Encode the fields sorted by name, so that reordering them keeps the key."""
-    parts: list[object] = [_get_key_name(cls)]
+    parts: list[object] = [_get_key_name(type(value), details)]
     for name in names:
         if not hasattr(value, name):
             raise _UnsupportedKey(f"has no value in its field {name!r}", "")
         parts += (name, getattr(value, name))
-    return _encode_elements(b"@", parts, depth, lambda index: f".{parts[index - 1]}")
+    if details is not None and getattr(value, "__dict__", {}).keys() - names:
+        _add_attributes(details, value, names, depth)
+    return _encode_elements(b"@", parts, depth, details, lambda at: f".{parts[at - 1]}")
 
 
-def _get_enum_token(member: Enum) -> str | int:
+def _add_attributes(
+    details: _Details, value: Any, fields: list[str], depth: int
+) -> None:
+    """Add the data that a frozen dataclass has besides its *fields*."""
+    cls: Any = type(value)
+    if details.is_attribute or (read_state := find_state_reader(cls)) is None:
+        return
+    for name, item in read_state(value).items():
+        if name not in fields:
+            own = _Details()
+            own.is_attribute = True
+            with suppress(_UnsupportedKey):  # A lock or a logger is not content.
+                details.append(
+                    (name, digest_key(_encode(item, depth + 1, own)), own[:])
+                )
+                details.are_needed = True
+
+
+def _read(read: Callable[[Any], object], value: object) -> Any:
     try:
-        return enum_token(member)
+        return read(value)
     except ValueError as error:
         raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
 
 
-def _get_key_name(cls: type[Any]) -> str:
+def _add_class(details: _Details, cls: Any, name: str) -> None:
+    details.append(definition := distinguish_class(cls, name))
+    if definition:
+        details.are_needed = True
+
+
+def _get_key_name(cls: type[Any], details: _Collected = None) -> str:
     name = key_name(cls)
     if name is None:
         raise _UnsupportedKey(
             f"is of type {format_class(cls)}, whose name is not unique",
             "Define the class at the top of a module, or register it with a name=.",
         )
+    if details is not None:
+        _add_class(details, cls, name)
     return name
 
 
@@ -408,10 +577,10 @@ class _UnsupportedKey(Exception):
         )
 
 
-def _explain_type(cls: type[Any]) -> tuple[str, str]:
-    """Return why instances of *cls* have no stable encoding, and the remedy."""
+def _explain_mutable(cls: type[Any]) -> tuple[str, str]:
+    """Do `_explain_type` for a key of a `Cache`, which must also be immutable."""
     why = f"is of type {format_class(cls)}, "
-    if cls in {bytearray, memoryview}:
+    if cls is bytearray:
         return why + "which is mutable", "Convert it to bytes."
     if list_dataclass_fields(cls) is not None:
         remedy = "Make it @dataclass(frozen=True) or define __cache_key__(self) on it."
@@ -419,6 +588,14 @@ def _explain_type(cls: type[Any]) -> tuple[str, str]:
     if hasattr(cls, "__pydantic_fields__"):
         remedy = "Configure it with frozen=True or define __cache_key__(self) on it."
         return why + "a mutable pydantic model", remedy
+    return _explain_type(cls)
+
+
+def _explain_type(cls: type[Any]) -> tuple[str, str]:
+    """Return why instances of *cls* have no stable encoding, and the remedy."""
+    why = f"is of type {format_class(cls)}, "
+    if cls is memoryview:
+        return why + "which is mutable", "Convert it to bytes."
     base = next((base for base in cls.__mro__ if base in _ENCODERS), None)
     if base is not None:
         plain = base.__name__

@@ -187,6 +187,11 @@ def find_library_converter(cls: type[Any]) -> Converter | None:
     return converter if converter is None or _import_class(name) is cls else None
 
 
+def is_array(name: str) -> bool:
+    """Return whether *name* is a class of arrays, frames or indexes."""
+    return name in _ARRAYS
+
+
 def is_immutable(name: str) -> bool:
     """Return whether *name* is an immutable library class, usable in a key."""
     mutable = *_ARRAYS, "builtins:bytearray", "collections:"

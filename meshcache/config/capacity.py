@@ -25,6 +25,12 @@ class DefaultSize(int):
     __slots__ = ()
 
 
+class DefaultTimeout(float):
+    """The `load_timeout` of a process that has not set it, and so cancels no call."""
+
+    __slots__ = ()
+
+
 # A base class of `Config`; see `membership`.
 @dataclass(frozen=True, slots=True, kw_only=True, init=False, repr=False, eq=False)
 class Capacity(Membership):
@@ -110,10 +116,12 @@ class Capacity(Membership):
         "request_timeout, which logs users out if their sessions are in the cache.",
     )
     load_timeout: float = seconds(
-        30.0,
+        DefaultTimeout(30),
         0.001,
         86_400,
-        "How long a caller waits for another caller's load.",
+        "How long a caller waits for another caller's load before it raises "
+        "`LoadTimeout`. An async loader is cancelled after this time, but a caller's "
+        "own call of a memoized function only if you have set it.",
         "Set it above your slowest normal load.",
     )
     loader_threads: int = count(
@@ -181,7 +189,8 @@ class Capacity(Membership):
         "4096B",
         "64B",
         "64KiB",
-        "The maximum size of an encoded key, including the cache name.",
+        "The maximum size of an encoded key, including the cache name. The arguments "
+        "of a memoized function may have any size.",
         "Prefer hashing long keys, since each key is stored with its value.",
     )
     max_batch_keys: int = count(

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.config import address, secrets, seed, units
 from meshcache.config.address import Address
-from meshcache.config.capacity import MAX_VALUE_SHARE
+from meshcache.config.capacity import MAX_VALUE_SHARE, DefaultTimeout
 from meshcache.config.deprecated import Deprecated, warn_about_deprecated
 from meshcache.config.environment import (
     PREFIX,
@@ -365,6 +365,8 @@ class Config(Deprecated):
         }
         secrets.resolve_secrets(values)
         values["max_bytes"] = max(values["max_bytes"], _MIN_STORE_BYTES)
+        if isinstance(self.load_timeout, DefaultTimeout):
+            values["load_timeout"] = self.load_timeout
         if values["heartbeat_interval"] is None:
             timeout = values["heartbeat_timeout"]
             values["heartbeat_interval"] = 1.0 if timeout > 1 else timeout / 2

@@ -23,7 +23,7 @@ from weakref import ref
 
 from meshcache.codec.forms import TooManyKeys
 from meshcache.codec.keys import encode_key
-from meshcache.errors import ConfigError, KeyRefused
+from meshcache.errors import ConfigError, KeyRefused, ValueTooLarge
 from meshcache.integrations.backends import suppress_write_errors
 from meshcache.logs import Logger
 from meshcache.memoized.invalidations import InvalidationBatch, Write, prepare_function
@@ -275,7 +275,7 @@ class Transaction:
         for call in calls:
             try:
                 pending[encode_key(call.arguments)] = call
-            except KeyRefused:  # The function may ignore that argument.
+            except (KeyRefused, ValueTooLarge):  # The function may still accept it.
                 pending[id(call)] = call
 
     def discard(self) -> None:

@@ -28,12 +28,16 @@ from meshcache.integrations.backends import (
     store_many,
     suppress_write_errors,
 )
+from meshcache.integrations.keys import shorten_key
 from meshcache.integrations.redis_settings import advise_variable
 from meshcache.model import UNSET
 
 __all__ = ["Lease", "MeshCache"]
 
 LOCK_TIMEOUT: Final = 60.0
+
+_LOCK_BYTES: Final = 64
+"""Room for what the key of a lock has besides its name and that of its cache."""
 
 _ARGUMENTS: Final = frozenset({"name", "ttl", "lock_timeout"})
 
@@ -59,44 +63,50 @@ class MeshCache(BytesBackend):
         self._cache = create_cache(arguments.get("name", "dogpile"), options)
         self._lock_timeout = arguments.get("lock_timeout", LOCK_TIMEOUT)
 
+    def _shorten(self, key: Any, reserved: int = 0) -> Any:
+        if type(key) is not str:  # A region passes on whatever its caller uses.
+            return key
+        return shorten_key(self._cache, key, reserved=reserved)
+
     def has_lock_timeout(self) -> bool:
         """Return True: the mutex expires, so a slow value may be created twice."""
         return True
 
     def get_mutex(self, key: str) -> Lease:
         """Return an unlocked, cluster-wide mutex for *key*."""
-        return Lease(self._cache, key, self._lock_timeout)
+        return Lease(self._cache, self._shorten(key, _LOCK_BYTES), self._lock_timeout)
 
     def get_serialized(self, key: str) -> SerializedReturnType:
         """Return the bytes under *key*, else `NO_VALUE`."""
-        found: SerializedReturnType = self._cache.get(key, NO_VALUE)
+        found: SerializedReturnType = self._cache.get(self._shorten(key), NO_VALUE)
         return found
 
     def get_serialized_multi(
         self, keys: Iterable[str]
     ) -> Sequence[SerializedReturnType]:
         """Return the bytes under each of *keys*, in order."""
-        keys = list(keys)
+        keys = [*map(self._shorten, keys)]
         found = self._cache.get_many(keys)
         return [found.get(key, NO_VALUE) for key in keys]
 
     def set_serialized(self, key: str, value: bytes) -> None:
         """Store *value* under *key*."""
-        store(self._cache, key, value, UNSET)
+        store(self._cache, self._shorten(key), value, UNSET)
 
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
         """Store every value of *mapping*."""
-        store_many(self._cache, mapping, UNSET)
+        stored = {self._shorten(key): value for key, value in mapping.items()}
+        store_many(self._cache, stored, UNSET)
 
     def delete(self, key: str) -> None:
         """Delete *key*."""
         with suppress_write_errors:
-            self._cache.delete(key)
+            self._cache.delete(self._shorten(key))
 
     def delete_multi(self, keys: Iterable[str]) -> None:
         """Delete all *keys*."""
         with suppress_write_errors:
-            self._cache.delete_many(keys)
+            self._cache.delete_many([*map(self._shorten, keys)])
 
 
 def _advise_argument(name: str) -> str:

@@ -26,11 +26,14 @@ _DIGEST_BYTES: Final = len(_DIGEST_MARK) + 64
 _SPECIAL: Final = re.compile(r"[*?\[\\]")
 
 
-def shorten_key(cache: Cache, key: str) -> str:
-    """Return *key*, with its end replaced by a hash if it exceeds `max_key_bytes`."""
+def shorten_key(cache: Cache, key: str, *, reserved: int = 0) -> str:
+    """Return *key*, with its end replaced by a hash if it exceeds `max_key_bytes`.
+
+    The caller adds *reserved* bytes to its encoding.
+    """
     if len(key) <= _SHORT_KEY_LENGTH:
         return key
-    limit = cache.node.config.max_key_bytes - len(cache.region.prefix + _STR)
+    limit = cache.node.config.max_key_bytes - len(cache.region.prefix + _STR) - reserved
     encoded = key.encode(errors="surrogatepass")
     if len(encoded) <= limit:
         return key

@@ -12,7 +12,9 @@ from typing import Any, final
 from litestar.stores.base import NamespacedStore
 
 from meshcache.cache import Cache
+from meshcache.codec.keys import LONG_HEADER_BYTES, encode_key
 from meshcache.integrations.backends import astore, suppress_write_errors
+from meshcache.integrations.keys import shorten_key
 
 __all__ = ["MeshCache"]
 
@@ -39,7 +41,8 @@ class MeshCache(NamespacedStore):
         return MeshCache(self._cache.name, (*self._path, namespace))
 
     def _key(self, key: str) -> tuple[str, ...]:
-        return (*self._path, key)
+        reserved = len(encode_key(self._path)) + LONG_HEADER_BYTES
+        return (*self._path, shorten_key(self._cache, key, reserved=reserved))
 
     async def set(
         self, key: str, value: str | bytes, expires_in: int | timedelta | None = None

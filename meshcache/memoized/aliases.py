@@ -9,6 +9,8 @@ a release has another signature. One entry of the cache records a function's `Us
 So if step 2 does not find a form, the first load of that form began after the data had
 changed.
 
+Keys come here whole, before `Region.shorten_key`, because a digest has no forms.
+
 The record can be lost with its host. Each process remembers what it has seen there, and
 writes that back. If an invalidation may have lacked a part of the record meanwhile, the
 process invalidates all results of the function.
@@ -35,7 +37,7 @@ from meshcache.memoized.arguments import Binder, Signature
 from meshcache.memoized.usage import Usage, decode_usage, get_place
 from meshcache.operations.invalidations import clear
 from meshcache.operations.outbox import abandon_writes
-from meshcache.operations.region import Region, open_internal_region
+from meshcache.operations.region import Region, list_stored_keys, open_internal_region
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
@@ -163,7 +165,7 @@ class Aliases:
         if runtime is not None:
             yield from self.synchronize(runtime)
             try:
-                self._list_aliases(runtime, [key], self._recall(runtime).known)
+                self._list_aliases([key], self._recall(runtime).known)
             except TooManyKeys:
                 self._warn_of_clearing()
             else:
@@ -188,7 +190,7 @@ class Aliases:
         if known is None:
             memory.guesses.add(known := memory.known)
         try:
-            aliases = self._list_aliases(runtime, keys, known)
+            aliases = self._list_aliases(keys, known)
         except TooManyKeys:
             self._warn_of_clearing()
             yield from clear(region, runtime)
@@ -210,21 +212,19 @@ class Aliases:
         memory = self._recall(runtime)
         memory.guesses.add(memory.known.add_signature(self._signature))
         try:
-            aliases = self._list_aliases(runtime, keys, memory.known)
+            aliases = self._list_aliases(keys, memory.known)
         except TooManyKeys:
             memory.guesses.add(Usage())
         else:
             if items := [Change(key, b"", 0) for key in aliases]:
                 abandon_writes(runtime, Verb.DELETE, items)
 
-    def _list_aliases(
-        self, runtime: Runtime, keys: Sequence[bytes], known: Usage
-    ) -> list[bytes]:
+    def _list_aliases(self, keys: Sequence[bytes], known: Usage) -> list[bytes]:
         prefix = keys[0][:VARIANT_BYTES] + strip_variant(self._region.prefix)
         own = {strip_variant(key).partition(b"\0")[2] for key in keys}
         found = {each for key in own for each in known.list_keys(key, self._signature)}
-        aliases = (prefix + key for key in sorted(found - own))
-        return [key for key in aliases if len(key) <= runtime.max_key_bytes]
+        stored = {each for key in found for each in list_stored_keys(prefix + key)}
+        return sorted(stored - {self._region.shorten_key(prefix + key) for key in own})
 
     def _warn_of_clearing(self) -> None:
         if not self._has_warned:

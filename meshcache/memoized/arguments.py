@@ -16,7 +16,7 @@ from inspect import Parameter
 from typing import Any, Final, NoReturn, TypeAlias, final
 
 from meshcache.clock import register_generated
-from meshcache.codec.keys import encode_argument, encode_key
+from meshcache.codec.keys import MAX_KEY_BYTES, Detailed, encode_argument, strip_details
 from meshcache.errors import ConfigError, KeyRefused
 
 RESERVED_PREFIX: Final = "_mesh_"
@@ -143,16 +143,12 @@ class Binder:
             for p in self._kept
         )
 
-    def encode(self, bound: Bound) -> bytes:
+    def encode(self, bound: Bound) -> bytes | Detailed:
         """Return the encoding of a canonical tuple.
 
         Raises:
             KeyRefused: an argument has no stable encoding. The message names it.
         """
-        try:
-            return encode_key(bound)
-        except KeyRefused:
-            pass
         try:
             return encode_argument(bound)
         except KeyRefused:
@@ -281,7 +277,9 @@ def _format_canonical(parameter: Parameter) -> str:
 def _encode_default(parameter: Parameter) -> bytes:
     default = () if parameter.kind in _VARIADIC else parameter.default
     with suppress(Exception):  # No call that uses such a default has a key.
-        return b"" if default is Parameter.empty else encode_argument(default)
+        if default is not Parameter.empty:
+            encoded = strip_details(encode_argument(default))
+            return encoded if len(encoded) <= MAX_KEY_BYTES else b""
     return b""
 
 

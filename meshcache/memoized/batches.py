@@ -7,29 +7,60 @@
 
 Each key has its own entry and lease, so overlapping batches share loads. A key that the
 function omits is also omitted from the result, and is not cached.
+
+Further arguments, such as a model or `self`, are a part of each key, unless they have
+their defaults. So a new optional parameter leaves the keys as they are.
 """
+
+# ruff: noqa: SLF001 - a public attribute would become a helper of the function
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import update_wrapper, wraps
-from inspect import Parameter, iscoroutinefunction
-from typing import Any, Generic, TypeVar, cast, final
+from inspect import iscoroutinefunction
+from types import MethodType
+from typing import (
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    Self,
+    TypeAlias,
+    TypeVar,
+    cast,
+    final,
+)
 
-from meshcache.codec.keys import ArgumentKey, encode_key
+from meshcache.codec.keys import (
+    Detailed,
+    encode_argument,
+    join_elements,
+    strip_details,
+)
 from meshcache.errors import ConfigError, KeyRefused
 from meshcache.memoized.aliases import Aliases
-from meshcache.memoized.arguments import POSITIONAL, Bound, signature_of
-from meshcache.memoized.calls import has_object_arguments
+from meshcache.memoized.arguments import POSITIONAL, RECEIVER_NAMES, Bound, signature_of
+from meshcache.memoized.calls import (
+    Snapshot,
+    build_key,
+    encode_briefly,
+    has_object_arguments,
+    is_mutable,
+    list_dict_orders,
+)
 from meshcache.memoized.function import RegionHandles, RegionRecipe
 from meshcache.memoized.identity.dependencies import VERSION_ATTRIBUTE
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
-from meshcache.memoized.names import loader_name
+from meshcache.memoized.names import loader_name, should_unwrap
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.loads.batch import Batch, load_many
+from meshcache.operations.loads.single import has_chosen_timeout, resolve_load_timeout
 from meshcache.operations.lookups import PLAIN_TYPES
 from meshcache.operations.options import Settings
+from meshcache.operations.reads import check_distinct
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import delete_many
@@ -37,6 +68,194 @@ from meshcache.runtime.runtime import Runtime
 
 K = TypeVar("K")
 V = TypeVar("V")
+Named: TypeAlias = dict[str, Any]
+
+
+_OWN_NEAR_KEYS: Final = frozenset({int, str})
+_SHORT_TEXT: Final = 700
+"""Characters that fit a key beside the longest name, at four bytes each."""
+
+
+@final
+class _Parameters:
+    """The parameters of a batch function: perhaps `self`, the keys, and further ones.
+
+    Raises:
+        ConfigError: it takes no list of keys.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        if not callable(function):
+            raise ConfigError(
+                f"{function!r} is not a function; pass options as keywords, as "
+                "in @cache.memoize_many(ttl=60)"
+            )
+        signature = signature_of(function)
+        listed = list(signature.parameters.values())
+        required = [p for p in listed if p.kind in POSITIONAL and p.default is p.empty]
+        if not required:
+            raise ConfigError(
+                f"{function!r} must take one list of keys as its first argument; "
+                "memoize_many passes the missing keys and expects a dict"
+            )
+        self.is_method: Final = len(required) > 1 and listed[0].name in RECEIVER_NAMES
+        del listed[self.is_method]
+        self.has_further: Final = bool(listed)
+        self._further = signature.replace(parameters=listed)
+
+    def bind(self, args: Bound, kwargs: dict[str, Any]) -> tuple[Named, Named]:
+        """Return the further arguments that differ from the defaults, and the rest."""
+        if not (args or kwargs or self.has_further):
+            return {}, {}
+        given = self._further.bind(*args, **kwargs).arguments
+        known = self._further.parameters
+        same = {n: v for n, v in given.items() if _is_default(v, known[n].default)}
+        return {n: v for n, v in given.items() if n not in same}, same
+
+
+def _is_default(value: object, default: object) -> bool:
+    if value is not default and type(value) is type(default):
+        with suppress(KeyRefused):
+            return _encode_in_order(value) == _encode_in_order(default)
+    return value is default
+
+
+def _encode_in_order(value: object) -> Detailed:
+    """Encode further arguments, with the order of their dicts among the details."""
+    encoding = encode_argument(value, name="arguments")
+    if isinstance(encoding, Detailed):
+        return encoding
+    return Detailed(encoding, join_elements(list_dict_orders(value, [])))
+
+
+def _are_short(keys: Sequence[Any]) -> bool:
+    """Return whether *keys* are ids or short text, which a region encodes itself."""
+    types = set(map(type, keys))
+    if types == {str}:
+        return max(map(len, keys)) <= _SHORT_TEXT
+    return types == {int} and max(map(int.bit_length, keys)) <= _SHORT_TEXT
+
+
+@final
+class _Call:
+    """One call of a batch function; see `BatchCall`. *args* exclude the keys."""
+
+    def __init__(
+        self,
+        function: _BatchFunction[Any],
+        keys: list[Any],
+        args: Bound,
+        kwargs: dict[str, Any],
+    ) -> None:
+        self._function, self._keys = function, keys
+        self._args, self._kwargs = args, kwargs
+        self._further, defaults = function._parameters.bind(args, kwargs)
+        is_spelled = defaults and not function._identity_has_defaults
+        self._spelling = (encode_briefly(defaults),) if is_spelled else ()
+        self._encoded = _encode_in_order(self._further) if self._further else None
+        self._is_short = not (self._further or is_spelled) and _are_short(keys)
+        self._has_objects = not self._is_short and has_object_arguments(
+            [*keys, *self._further.values()]
+        )
+        self._region = (
+            function._object_region if self._has_objects else function._region
+        )
+        self._located: dict[Any, tuple[object, bytes]] = {}
+
+    async def prepare(self) -> Self:
+        """Compute the function's fingerprint without blocking the event loop."""
+        if self._region.runtime is None and not is_bypassed():
+            await self._function._identity.prepare(has_objects=self._has_objects)
+        return self
+
+    def load(self) -> tuple[Runtime | None, Steps[dict[Any, Any]]]:
+        """Return the operation that finds or loads the values."""
+        region, keys = self._region, self._keys
+        runtime = region.runtime or region.bind()
+        if not self._is_short:
+            self._located = self._locate_all(keys)
+            if len(self._located) < len(keys):
+                check_distinct(encode_argument, keys)
+        return runtime, load_many(region, runtime, self._make_batch(runtime))
+
+    def delete(self) -> tuple[Runtime | None, Steps[int]]:
+        """Return the operation that invalidates the values."""
+        region, runtime = self._region, self._region.attached()
+        whole = [build_key(region.prefix, self._encode(key), ()) for key in self._keys]
+        steps = delete_many(region, runtime, [*map(region.shorten_key, whole)])
+        return runtime, self._function._aliases.delete_after(runtime, whole, steps)
+
+    def locate(self, key: Any) -> tuple[object, bytes]:
+        return self._located[key]
+
+    def matches(self, keys: Sequence[Any]) -> bool:
+        try:
+            if self._further and self._encoded != _encode_in_order(self._further):
+                return False
+            located = self._locate_all(filter(is_mutable, keys))
+            return located.items() <= self._located.items()
+        except Exception:  # noqa: BLE001 - the mutated arguments have no key
+            return False
+
+    def snapshot(self) -> Batch:
+        clone, arguments = copy(self), (self._args, self._kwargs, self._further)
+        clone._args, clone._kwargs, clone._further = Snapshot().copy(arguments)
+        return clone._make_batch(None)
+
+    def _encode(self, key: object) -> bytes | Detailed:
+        own = encode_argument(key)
+        if self._encoded is None:
+            return own
+        encoded, details = (own, b"") if isinstance(own, bytes) else own
+        # As if from the `__cache_key__` of a class without a name, which no key has.
+        encoded = b"K" + join_elements((b"s", encoded, self._encoded.encoded))
+        return Detailed(encoded, join_elements((details, self._encoded.details)))
+
+    def _locate_all(self, keys: Iterable[Any]) -> dict[Any, tuple[object, bytes]]:
+        region, spelling = self._region, self._spelling
+        room = 0 if spelling else region.max_key_bytes - len(region.prefix)
+        encode = self._encode if self._further else encode_argument
+        located: dict[Any, tuple[object, bytes]] = {}
+        for key in keys:
+            if type(encoding := encode(key)) is bytes and len(encoding) <= room:
+                near_key = key if type(key) in _OWN_NEAR_KEYS else encoding
+                located[key] = near_key, region.prefix + encoding
+            else:
+                full = region.shorten_key(build_key(region.prefix, encoding, spelling))
+                located[key] = full, full
+        return located
+
+    def _make_batch(self, runtime: Runtime | None) -> Batch:
+        batch = self._function._batch
+        return Batch(  # `_replace` is slower.
+            self._keys,
+            self._bind_loader() if self._args or self._kwargs else batch.loader,
+            batch.policy,
+            resolve_load_timeout(runtime, batch.timeout),
+            batch.tags_of,
+            batch.wait_timeout,
+            self._register,
+            None if self._is_short else self,
+            has_chosen_timeout(runtime, batch.timeout),
+        )
+
+    def _bind_loader(self) -> Callable[[list[Any]], Any]:
+        function, at = self._function._function, self._function._parameters.is_method
+
+        def load(missing: list[Any]) -> Any:
+            return function(*self._args[:at], missing, *self._args[at:], **self._kwargs)
+
+        async def aload(missing: list[Any]) -> Any:
+            return await load(missing)
+
+        return wraps(function)(aload if iscoroutinefunction(function) else load)
+
+    def _register(
+        self, runtime: Runtime, keys: list[Any], steps: Steps[None]
+    ) -> Steps[None]:
+        styled = (k for k in keys if self._further or type(k) not in PLAIN_TYPES)
+        encoded = (strip_details(self._encode(key)) for key in styled)
+        return self._function._aliases.register_before(runtime, encoded, steps)
 
 
 class _BatchFunction(RegionHandles, Generic[K]):
@@ -46,6 +265,10 @@ class _BatchFunction(RegionHandles, Generic[K]):
         self, function: Callable[..., Any], cache: Region, settings: Settings
     ) -> None:
         update_wrapper(cast("Callable[..., Any]", self), function)
+        self._parameters = _Parameters(function)
+        self._can_list_calls = not self._parameters.has_further
+        self._identity_has_defaults = settings.identity != "code"
+        self._receiver: Bound = ()
         identity = FunctionIdentity(function, settings, cache)
         name = loader_name(function, settings.name)
         region = RegionRecipe(name, function, cache, settings, identity).create()
@@ -65,54 +288,41 @@ class _BatchFunction(RegionHandles, Generic[K]):
             settings.load_timeout,
             tags_of,
             settings.freshness.wait_timeout,
-            self._register,
         )
 
-    def _choose_region(self, keys: list[K]) -> Region:
-        """Return the region whose fingerprint covers the classes of *keys*."""
-        return self._object_region if has_object_arguments(keys) else self._region
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
+        if instance is None or self._receiver or not self._parameters.is_method:
+            return self
+        bound = copy(self)
+        bound._receiver = (instance,)
+        return bound
 
-    async def _prepare_region(self, keys: list[K]) -> Region:
-        region = self._choose_region(keys)
-        if region.runtime is None and not is_bypassed():
-            await self._identity.prepare(has_objects=region is self._object_region)
-        return region
+    def _get_uncached(self) -> Callable[..., Any]:
+        function = self._function
+        return MethodType(function, *self._receiver) if self._receiver else function
 
-    def _load(
-        self, region: Region, keys: list[K]
-    ) -> tuple[Runtime | None, Steps[dict[K, Any]]]:
-        runtime = region.runtime or region.bind()
-        load = load_many if region is self._region else _load_objects
-        return runtime, load(region, runtime, self._batch._replace(keys=keys))
-
-    def _register(
-        self, runtime: Runtime, keys: list[K], steps: Steps[None]
-    ) -> Steps[None]:
-        encoded = (encode_key(key) for key in keys if type(key) not in PLAIN_TYPES)
-        return self._aliases.register_before(runtime, encoded, steps)
-
-    def _delete(
-        self, region: Region, keys: Iterable[K]
-    ) -> tuple[Runtime | None, Steps[int]]:
-        runtime = region.attached()
-        full = region.encode_keys(runtime, map(_wrap_key, keys))
-        return runtime, self._aliases.delete_after(
-            runtime, full, delete_many(region, runtime, full)
-        )
+    def _bind_call(self, first: Any, args: Bound, kwargs: dict[str, Any]) -> _Call:
+        if self._parameters.is_method and not self._receiver and args:
+            return _Call(self, list(args[0]), (first, *args[1:]), kwargs)
+        return _Call(self, list(first), self._receiver + args, kwargs)
 
     def _split_call(self, args: Bound) -> list[Bound]:
         return [(key,) for key in args]
 
     def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
-        return self._region.locate_key(runtime, _wrap_key(args[0]))[0]
+        return build_key(self._region.prefix, encode_argument(args[0]), ())
 
-    def invalidate(self, *keys: K) -> int:
-        """Invalidate the results for *keys*; return how many were cached."""
-        return run(*self._delete(self._choose_region([*keys]), keys))
+    def invalidate(self, /, *keys: K, **further: Any) -> int:
+        """Invalidate the results for *keys*; return how many were cached.
 
-    async def ainvalidate(self, *keys: K) -> int:
+        Pass the function's further arguments by keyword.
+        """
+        return run(*_Call(self, [*keys], self._receiver, further).delete())
+
+    async def ainvalidate(self, /, *keys: K, **further: Any) -> int:
         """Invalidate the results for *keys*; see `invalidate`."""
-        return await arun(*self._delete(await self._prepare_region([*keys]), keys))
+        call = await _Call(self, [*keys], self._receiver, further).prepare()
+        return await arun(*call.delete())
 
 
 @final
@@ -120,14 +330,13 @@ class ManyMemoized(_BatchFunction[K], Generic[K, V]):
     """A memoized batch function. Thread-safe."""
 
     @property
-    def uncached(self) -> Callable[[list[K]], Mapping[K, V]]:
+    def uncached(self) -> Callable[Concatenate[list[K], ...], Mapping[K, V]]:
         """The undecorated function."""
-        return self._function
+        return self._get_uncached()
 
-    def __call__(self, keys: Iterable[K], /) -> dict[K, V]:
+    def __call__(self, keys: Iterable[K], /, *args: Any, **kwargs: Any) -> dict[K, V]:
         """Return the values of *keys* in order, omitting keys that do not exist."""
-        keys = list(keys)
-        return run(*self._load(self._choose_region(keys), keys))
+        return run(*self._bind_call(keys, args, kwargs).load())
 
 
 @final
@@ -135,14 +344,18 @@ class AsyncManyMemoized(_BatchFunction[K], Generic[K, V]):
     """A memoized async batch function. It is thread-safe and works on any loop."""
 
     @property
-    def uncached(self) -> Callable[[list[K]], Coroutine[Any, Any, Mapping[K, V]]]:
+    def uncached(
+        self,
+    ) -> Callable[Concatenate[list[K], ...], Coroutine[Any, Any, Mapping[K, V]]]:
         """The undecorated function."""
-        return self._function
+        return self._get_uncached()
 
-    async def __call__(self, keys: Iterable[K], /) -> dict[K, V]:
+    async def __call__(
+        self, keys: Iterable[K], /, *args: Any, **kwargs: Any
+    ) -> dict[K, V]:
         """Return the values of *keys* in order, omitting keys that do not exist."""
-        keys = list(keys)
-        return await arun(*self._load(await self._prepare_region(keys), keys))
+        call = await self._bind_call(keys, args, kwargs).prepare()
+        return await arun(*call.load())
 
 
 def memoized_many(
@@ -153,66 +366,9 @@ def memoized_many(
     Raises:
         ConfigError: the function's signature or name is not supported.
     """
-    _check_one_list(function)
+    if isinstance(function, MethodType) and settings.name is None:
+        inner, instance = function.__func__, function.__self__
+        if should_unwrap(function, settings) and _Parameters(inner).is_method:
+            return memoized_many(inner, cache, settings).__get__(instance)
     is_async = iscoroutinefunction(function)
     return (AsyncManyMemoized if is_async else ManyMemoized)(function, cache, settings)
-
-
-def _check_one_list(function: Callable[..., Any]) -> None:
-    if not callable(function):
-        raise ConfigError(
-            f"{function!r} is not a function; pass options as keywords, as "
-            "in @cache.memoize_many(ttl=60)"
-        )
-    parameters = list(signature_of(function).parameters.values())
-    required = [p for p in parameters if p.default is Parameter.empty]
-    if (
-        len(required) != 1
-        or required[0] is not parameters[0]
-        or parameters[0].kind not in POSITIONAL
-    ):
-        raise ConfigError(
-            f"{function!r} must take one list of keys as its only required "
-            "argument; memoize_many passes the missing keys and expects a dict"
-        )
-
-
-# --- Keys that a cache refuses but `memoize` accepts, such as Django's `SafeString` ---
-
-
-def _load_objects(
-    region: Region, runtime: Runtime | None, batch: Batch
-) -> Steps[dict[Any, Any]]:
-    """Do `load_many`, which checks all keys first; if it refuses any, wrap them."""
-    try:
-        return (yield from load_many(region, runtime, batch))
-    except KeyRefused:
-        keys = [_wrap_key(key) for key in batch.keys]
-        if ArgumentKey not in map(type, keys):
-            raise
-    function, tags_of = batch.loader, batch.tags_of
-
-    def load(missing: list[Any]) -> Any:
-        return function([_unwrap_key(key) for key in missing])
-
-    async def aload(missing: list[Any]) -> Any:
-        return await load(missing)
-
-    batch = batch._replace(
-        keys=keys,
-        loader=wraps(function)(aload if iscoroutinefunction(function) else load),
-        tags_of=None if tags_of is None else lambda key: tags_of(_unwrap_key(key)),
-    )
-    found = yield from load_many(region, runtime, batch)
-    return {_unwrap_key(key): value for key, value in found.items()}
-
-
-def _wrap_key(key: object) -> object:
-    with suppress(KeyRefused):
-        encode_key(key)
-        return key
-    return ArgumentKey(key)
-
-
-def _unwrap_key(key: object) -> object:
-    return key.value if type(key) is ArgumentKey else key

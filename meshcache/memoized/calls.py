@@ -10,9 +10,11 @@ Equal arguments with different encodings, such as enums, are left to `aliases`.
 
 from __future__ import annotations
 
+from array import array
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import dataclass
 from functools import partial
 from inspect import unwrap
@@ -24,22 +26,33 @@ from weakref import WeakKeyDictionary
 
 from xxhash import xxh3_64_digest
 
+from meshcache.codec.contents import find_array_reader, find_state_reader
 from meshcache.codec.converters import list_dataclass_fields
-from meshcache.codec.keys import MAX_KEY_DEPTH, encode_argument, encode_key
+from meshcache.codec.keys import (
+    MAX_KEY_DEPTH,
+    Detailed,
+    digest_key,
+    encode_argument,
+    encode_key,
+    strip_details,
+)
 from meshcache.codec.scalars import find_standard_class
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
-from meshcache.errors import KeyRefused, ValueTooLarge
+from meshcache.errors import KeyRefused
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.memoized.notices import explain_invalid_key, is_invalid_key
 from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.lookups import PLAIN_TYPES, are_plain
 from meshcache.operations.options import Settings
+from meshcache.operations.region import MIN_CALL_KEY, Region
 
 Spelling: TypeAlias = tuple[int | str | bytes, ...]
 
 NO_KEY_METHOD: Final = (AttributeError, TypeError)
 """The errors from calling a `__cache_key__` that is missing or is not a method."""
+
+ENCODINGS: Final = bytes, Detailed
 
 _DICT_MARK: Final = encode_key({})[0]
 _DATA_TYPES: Final = NATIVE_TYPES | {range, bytearray, memoryview}
@@ -68,16 +81,15 @@ class Call:
     near_key: object
 
     @property
+    def encoded(self) -> bytes | None:
+        """The encoding of the canonical arguments; None if they are plain values."""
+        key = self.canonical
+        return strip_details(key) if isinstance(key, ENCODINGS) else None
+
+    @property
     def has_objects(self) -> bool:
         """Whether an argument in the key is more than built-in data."""
-        return type(self.canonical) is bytes and has_object_arguments(self.bound)
-
-    def copy_arguments(self) -> tuple[Bound, dict[str, Any]]:
-        """Return a snapshot of the arguments. Ignored ones are not copied."""
-        copies: dict[int, Any] = {}
-        snapshot(self.bound, copies)
-        args = tuple(copies.get(id(value), value) for value in self.args)
-        return args, {k: copies.get(id(v), v) for k, v in self.kwargs.items()}
+        return type(self.canonical) in ENCODINGS and has_object_arguments(self.bound)
 
 
 @final
@@ -120,9 +132,12 @@ class CallKeys:
                 return self.binder.encode(bound)
         return bound[0] if len(bound) == 1 else bound
 
-    def spell(self, bound: Bound, encoded: bytes, keywords: dict[str, Any]) -> Spelling:
+    def spell(
+        self, bound: Bound, encoded: bytes | Detailed, keywords: dict[str, Any]
+    ) -> Spelling:
         """Return the order of a call's dicts and of its `**kwargs`."""
-        orders = list_dict_orders(bound, []) if _DICT_MARK in encoded else ()
+        has_dicts = type(encoded) is bytes and _DICT_MARK in encoded
+        orders = list_dict_orders(bound, []) if has_dicts else ()
         if self.binder.takes_keywords and len(bound[-1]) > 1:
             extra = dict(bound[-1])
             return *orders, *(name for name in keywords if name in extra)
@@ -146,8 +161,8 @@ class CallKeys:
         if self._make_key is not None:
             keyed = (self._make_key(*args, **kwargs),)
             try:
-                canonical = encode_key(keyed[0])
-            except KeyRefused:
+                canonical = encode_argument(keyed[0])
+            except KeyRefused:  # The compiled encoder takes no name.
                 canonical = encode_argument(keyed[0], name="the result of key=")
         else:
             canonical = self.canonical_key(bound)
@@ -155,10 +170,10 @@ class CallKeys:
                 spelling += len(args), *kwargs
                 if not self.binder.is_reversible:
                     spelling += tuple(self._encode_if_shiftable(args, kwargs))
-        if type(canonical) is bytes:
+        if type(canonical) is bytes or type(canonical) is Detailed:
             if not self.needs_original_call:
                 spelling = self.spell(bound, canonical, kwargs)
-            elif _DICT_MARK in canonical:
+            elif type(canonical) is bytes and _DICT_MARK in canonical:
                 spelling += tuple(list_dict_orders(keyed, []))
         near_key = (canonical, spelling) if spelling else canonical
         if self.has_short_keys and not kwargs and are_plain(map(type, args)):
@@ -194,18 +209,21 @@ class CallKeys:
         except TypeError:
             return
         for argument in args[self.binder.first in RECEIVER_NAMES :]:
-            with suppress(KeyRefused, ValueTooLarge):
-                yield encode_argument(argument)
+            with suppress(KeyRefused):
+                yield encode_briefly(argument)
 
-    def full_key(self, prefix: bytes, call: Call) -> bytes:
-        """Return the key of *call* in the cluster, given its region's prefix."""
-        encoded = call.canonical
-        if type(encoded) is not bytes:
-            encoded = self.binder.encode(call.bound)
-        if call.spelling:
-            variant = xxh3_64_digest(prefix + ascii(call.spelling).encode())
-            prefix = VARIANT + variant + strip_variant(prefix)
-        return prefix + encoded
+    def encode(self, call: Call) -> bytes | Detailed:
+        """Return the encoding of the canonical arguments of *call*."""
+        key = call.canonical
+        return key if isinstance(key, ENCODINGS) else self.binder.encode(call.bound)
+
+    def copy_arguments(self, call: Call) -> tuple[Bound, dict[str, Any]]:
+        """Return a snapshot of the arguments. Ignored ones are not copied."""
+        snapshot = Snapshot(copies_objects=self._make_key is None)
+        snapshot.copy(call.bound)
+        copies = snapshot.copies
+        args = tuple(copies.get(id(value), value) for value in call.args)
+        return args, {k: copies.get(id(v), v) for k, v in call.kwargs.items()}
 
     def matches(self, call: Call, args: Bound, kwargs: dict[str, Any]) -> bool:
         """Whether these arguments, which may have been mutated, have *call*'s key."""
@@ -213,6 +231,35 @@ class CallKeys:
             return self.identify(args, kwargs).near_key == call.near_key
         except Exception:  # noqa: BLE001 - the mutated arguments have no key
             return False
+
+
+def build_key(prefix: bytes, encoding: bytes | Detailed, spelling: Spelling) -> bytes:
+    """Return the whole key of a call, however long, given its region's prefix."""
+    encoded, details = (encoding, b"") if isinstance(encoding, bytes) else encoding
+    if spelling or details:
+        variant = xxh3_64_digest(prefix + ascii(spelling).encode() + details)
+        prefix = VARIANT + variant + strip_variant(prefix)
+    return prefix + encoded
+
+
+def locate_call(
+    region: Region, whole: bytes, encoding: bytes | Detailed, near_key: object
+) -> tuple[object, bytes]:
+    """Return the keys of a call in the near cache and in the store.
+
+    The latter replaces a *near_key* that may keep a large argument alive.
+    """
+    full = region.shorten_key(whole)
+    is_small = full is whole and (type(encoding) is bytes or near_key is encoding)
+    return near_key if is_small else full, full
+
+
+def encode_briefly(argument: object) -> bytes:
+    """Return bytes of a bounded size that identify an argument."""
+    encoding = encode_argument(argument)
+    if isinstance(encoding, Detailed):
+        return digest_key(encoding.encoded) + encoding.details
+    return encoding if len(encoding) <= MIN_CALL_KEY else digest_key(encoding)
 
 
 def _refuse_key(key: object, /, *_args: object, **_kwargs: object) -> object:
@@ -257,6 +304,7 @@ def _number_wrapper(function: Callable[..., Any]) -> int:
 
 _SCALARS: Final = frozenset({int, str, float, bool, bytes, type(None)})
 _MUTABLE: Final = frozenset({dict, list, set, bytearray})
+_COLLECTIONS: Final = frozenset({Counter, OrderedDict, array, defaultdict, deque})
 
 
 def _read_fields(value: Any) -> dict[str, Any]:
@@ -280,10 +328,7 @@ def list_dict_orders(value: Any, orders: list[bytes]) -> list[bytes]:
     cls = type(value)
     if cls is dict:
         if len(value) > 1:
-            try:
-                orders.append(encode_key(tuple(value)))
-            except KeyRefused:
-                orders.append(encode_argument(tuple(value)))
+            orders.append(strip_details(encode_argument(tuple(value))))
         children = value.values()
     elif cls in {list, tuple} or _is_named_tuple(cls):
         children = value
@@ -300,8 +345,14 @@ def _is_named_tuple(cls: type) -> bool:
     return is_record and not hasattr(cls, "__cache_key__")
 
 
-def is_mutable(value: Any, depth: int = 0) -> bool:
-    """Whether *value* is or contains a built-in mutable container."""
+def _is_data_object(cls: Any) -> bool:
+    """Whether *cls* is not built in, and its instances count by their content."""
+    is_data = cls in _COLLECTIONS or find_state_reader(cls) or find_array_reader(cls)
+    return bool(is_data) and not hasattr(cls, "__cache_key__")
+
+
+def is_mutable(value: Any, depth: int = 0, *, counts_objects: bool = True) -> bool:
+    """Whether *value* is or contains a mutable container, or else a data object."""
     cls = type(value)
     if cls in _SCALARS or depth > MAX_KEY_DEPTH:
         return False
@@ -309,26 +360,47 @@ def is_mutable(value: Any, depth: int = 0) -> bool:
         return True
     is_tuple = cls is tuple or _is_named_tuple(cls)
     children = value if is_tuple else _read_fields(value).values()
-    return any(is_mutable(child, depth + 1) for child in children)
+    if not children:
+        return counts_objects and _is_data_object(cls)
+    return any(
+        is_mutable(c, depth + 1, counts_objects=counts_objects) for c in children
+    )
 
 
-def snapshot(value: Any, copies: dict[int, Any], depth: int = 0) -> Any:
-    """Return *value* with its containers copied, and add them to *copies* by id.
+@final
+class Snapshot:
+    """Copies the data in arguments, for a load that outlives its caller.
 
     Unlike `deepcopy` it shares all other objects, which may hold locks or connections.
+    Without *copies_objects*, it also shares mutable records, arrays and frames.
+
+    Attributes:
+        copies: by the id of the original.
     """
-    if id(value) in copies or not is_mutable(value, depth):
-        return copies.get(id(value), value)
-    cls, depth = type(value), depth + 1
-    if issubclass(cls, tuple):
-        items = [snapshot(item, copies, depth) for item in value]
-        return copies.setdefault(id(value), tuple.__new__(cls, items))
-    clone = copies[id(value)] = copy(value)
-    if cls is dict:
-        clone.update({k: snapshot(item, copies, depth) for k, item in clone.items()})
-    elif cls is list:
-        clone[:] = [snapshot(item, copies, depth) for item in clone]
-    for name, item in _read_fields(value).items():
-        if is_mutable(item):
-            object.__setattr__(clone, name, snapshot(item, copies, depth))
-    return clone
+
+    def __init__(self, *, copies_objects: bool = True) -> None:
+        self.copies: Final[dict[int, Any]] = {}
+        self._copies_objects = copies_objects
+
+    def copy(self, value: Any, depth: int = 0) -> Any:
+        """Return *value*, or its copy if it can change."""
+        copies, counts = self.copies, self._copies_objects
+        if id(value) in copies or not is_mutable(value, depth, counts_objects=counts):
+            return copies.get(id(value), value)
+        cls: Any = type(value)
+        if issubclass(cls, tuple):
+            items = [self.copy(item, depth + 1) for item in value]
+            return copies.setdefault(id(value), tuple.__new__(cls, items))
+        clone = copies[id(value)] = copy(value)
+        if isinstance(clone, dict):
+            for key, item in value.items():
+                clone[key] = self.copy(item, depth + 1)
+        elif cls in {list, deque}:
+            clone.clear()
+            clone.extend(self.copy(item, depth + 1) for item in value)
+        elif cls.__module__.startswith("pandas") and find_array_reader(cls):
+            clone = copies[id(value)] = deepcopy(value)  # `copy` may share the data.
+        for name, item in (find_state_reader(cls) or _read_fields)(value).items():
+            if (copied := self.copy(item, depth + 1)) is not item:
+                object.__setattr__(clone, name, copied)
+        return clone

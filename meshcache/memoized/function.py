@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.codec.values import codec
+from meshcache.errors import ValueTooLarge
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import RESERVED_PREFIX, Bound
 from meshcache.memoized.calls import NO_KEY_METHOD, Call
@@ -39,7 +40,7 @@ from meshcache.operations.invalidations import clear
 from meshcache.operations.loads.audit import add_audit
 from meshcache.operations.lookups import are_plain
 from meshcache.operations.options import Settings
-from meshcache.operations.reads import near_value, read_host
+from meshcache.operations.reads import near_value
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.runtime.runtime import Runtime
@@ -50,6 +51,9 @@ Operation: TypeAlias = Callable[..., Steps[Any]]
 
 class RegionHandles:
     """The helper methods that apply to all results of a function. Thread-safe."""
+
+    _can_list_calls = True
+    """Whether the arguments that `depends_on` passes name all affected results."""
 
     def __init__(
         self, region: Region, identity: FunctionIdentity, aliases: Aliases
@@ -96,7 +100,7 @@ class RegionHandles:
         return [args]
 
     def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
-        """Return the full key of one result."""
+        """Return the whole key of one result, before it is shortened."""
         raise NotImplementedError
 
 
@@ -128,7 +132,7 @@ class RegionRecipe(NamedTuple):
         )
         region.identity, region.rebuild = identity, self.create
         if plain is not None:
-            region.counters = plain.counters
+            region.counters, region.streak = plain.counters, plain.streak
         watch_near_ttl(region)
         follow_cells(region)
         return region
@@ -187,7 +191,7 @@ class _CallHandles(RegionHandles):
         return await arun(runtime, operation(runtime, *calls))
 
     def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
-        return self._memo.locate(runtime, self._keys.identify(args, {}))[0]
+        return self._memo.build_key(runtime, self._keys.identify(args, {}))
 
     def invalidate(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._run(self._memo.delete, *self._keys.identify_partial(args, kwargs))
@@ -233,7 +237,7 @@ def _collect_handles(memo: Memo) -> dict[str, Any]:
 #
 # The source uses only reserved names, because an argument may be called `type`. All
 # that they refer to can be pickled, because cloudpickle copies a script's functions by
-# value.
+# value. Functions are reached as attributes, or dill would follow them without end.
 
 _IS_PLAIN: Final = (
     "((_mesh_type := _mesh_type_of({name})) is _mesh_int or _mesh_type is _mesh_str"
@@ -255,18 +259,28 @@ _NEAR_HIT: Final = """\
 
 _HOST_HIT: Final = """\
     if (_mesh_runtime := _mesh_region.runtime) is not None:
-        _mesh_value = _mesh_read_host(
-            _mesh_region, _mesh_runtime, {key}, ({bound}), _mesh_now()
-        )
+        try:
+            _mesh_value = _mesh_reads.read_host(
+                _mesh_region, _mesh_runtime, {key}, ({bound}), _mesh_now()
+            )
+        except _mesh_too_large:
+            _mesh_value = _mesh_memo.read_plain(_mesh_runtime, {key}, ({bound}))
         if not (_mesh_value is _mesh_reads.ABSENT or _mesh_value is _mesh_missing):
             return _mesh_value
 """
 
+_METHOD_HIT: Final = """\
+    if (_mesh_runtime := _mesh_region.runtime) is not None:
+        _mesh_value = _mesh_memo.read_plain(_mesh_runtime, {key}, ({bound}))
+        if _mesh_value is not _mesh_missing:
+            return _mesh_value
+"""
+
 _OTHER_CALLS: Final = """\
-    _mesh_value = _mesh_read_bound(({bound}), ({values}))
+    _mesh_value = _mesh_memo.read_bound(({bound}), ({values}))
     if _mesh_value is not _mesh_missing:
         return _mesh_value
-    return {wait}_mesh_call(*_mesh_spread(({values})))
+    return {call}(*_mesh_spread(({values})))
 """
 
 
@@ -294,9 +308,10 @@ def build_wrapper(memo: Memo) -> Callable[..., Any]:
 
 
 def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
-    binder, wait = memo.binder, "await " if memo.is_async else ""
+    binder = memo.binder
+    call = "await _mesh_memo.acall" if memo.is_async else "_mesh_memo.call"
     body = _format_plain_hit(memo) if binder.is_fixed else ""
-    body += _OTHER_CALLS.format(bound=binder.bound, values=binder.values, wait=wait)
+    body += _OTHER_CALLS.format(bound=binder.bound, values=binder.values, call=call)
     scope = {
         "no_key_method": NO_KEY_METHOD,
         "type_of": type,
@@ -304,13 +319,12 @@ def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
         "str": str,
         "region": memo.region,
         "now": monotonic,
-        "read_host": read_host,
+        "memo": memo,
+        "too_large": ValueTooLarge,
         "lookups": lookups,
         "reads": reads,
         "missing": MISSING,
-        "read_bound": memo.read_bound,
         "spread": binder.spread,
-        "call": memo.acall if memo.is_async else memo.call,
     }
     named = {RESERVED_PREFIX + name: value for name, value in scope.items()}
     return binder.define(body, named, is_async=memo.is_async)
@@ -327,7 +341,8 @@ def _format_plain_hit(memo: Memo) -> str:
     if memo.region.copy:
         value = f"_mesh_region.codec.decode({value})"
     key = parts[0] if len(parts) == 1 else f"({', '.join(parts)})"
-    guarded = _HOST_HIT.format(key=key, bound=memo.binder.bound)
+    host_hit = _METHOD_HIT if memo.keys.is_method else _HOST_HIT
+    guarded = host_hit.format(key=key, bound=memo.binder.bound)
     if native.built and not memo.keys.is_method:  # C checks the types faster.
         arguments = ", ".join(parts)
         source = _NEAR_HIT.format(find="find_near_call", key=arguments, value=value)

@@ -71,7 +71,7 @@ class InvalidationBatch:
         runtime = region.attached()
         empty = _Group(region, runtime, {}, [])
         group = self._groups.setdefault((runtime, region.lenient), empty)
-        if calls is None:
+        if calls is None or not handles._can_list_calls:
             group.cleared.append(region)
         else:
             keys = dict.fromkeys(_encode_calls(handles, runtime, calls))
@@ -81,7 +81,9 @@ class InvalidationBatch:
     def list_writes(self) -> Iterator[Write]:
         """Yield the writes to call. Each one may fail without affecting the others."""
         for region, runtime, keys, cleared in self._groups.values():
-            if all_keys := [key for own in keys.values() for key in own]:
+            if all_keys := [
+                region.shorten_key(k) for own in keys.values() for k in own
+            ]:
                 yield Write(runtime, delete_many(region, runtime, all_keys))
             for aliases, own in keys.items():
                 yield Write(runtime, aliases.delete(runtime, own))

@@ -10,13 +10,22 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.keys import decode_key, encode_key
+from meshcache.codec.keys import Detailed, decode_key, encode_key
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import Bound
-from meshcache.memoized.calls import Call, CallKeys, has_object_arguments, is_mutable
+from meshcache.memoized.calls import (
+    ENCODINGS,
+    Call,
+    CallKeys,
+    Spelling,
+    build_key,
+    has_object_arguments,
+    is_mutable,
+    locate_call,
+)
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import get_call_target
 from meshcache.model import MISSING
@@ -27,6 +36,7 @@ from meshcache.operations.loads.lease import run_loader
 from meshcache.operations.loads.single import (
     NO_NODE_TIMEOUT,
     LoadRequest,
+    has_chosen_timeout,
     load,
     refresh,
     resolve_load_timeout,
@@ -91,16 +101,18 @@ class Memo:
         variant = self.identity.get_variant(has_objects=True)
         return variant + strip_variant(self.region.prefix)
 
-    def _build_key(self, call: Call) -> bytes:
-        return self.keys.full_key(self._get_prefix(has_objects=call.has_objects), call)
+    def build_key(self, runtime: Runtime | None, call: Call) -> bytes:
+        """Return the whole key of *call*, before it is shortened."""
+        # Without a node nothing is stored, so the fingerprint does not matter.
+        prefix = self._get_prefix(has_objects=runtime is not None and call.has_objects)
+        return build_key(prefix, self.keys.encode(call), call.spelling)
 
-    def locate(self, runtime: Runtime | None, call: Call) -> tuple[bytes, int]:
-        """Return the full key of *call*, and its hash."""
-        if runtime is None:  # Nothing is stored, so the fingerprint does not matter.
-            full = self.keys.full_key(self.region.prefix, call)
-        else:
-            full = self._build_key(call)
-        return self.region.checked_key(runtime, full)
+    def _locate(self, call: Call, *, is_stored: bool = True) -> tuple[object, bytes]:
+        """Return the keys of *call* in the near cache and in the store."""
+        prefix = self._get_prefix(has_objects=is_stored and call.has_objects)
+        encoding = self.keys.encode(call)
+        whole = build_key(prefix, encoding, call.spelling)
+        return locate_call(self.region, whole, encoding, call.near_key)
 
     async def prepare(self, call: Call) -> None:
         """Compute the fingerprint of *call* without blocking the event loop."""
@@ -122,21 +134,48 @@ class Memo:
         if runtime is None:
             return MISSING
         key = self.keys.canonical_key(bound)
-        if type(key) is not bytes:
+        if type(key) is not bytes and type(key) is not Detailed:
             return MISSING  # The wrapper has already read the local caches.
         value = near_value(region, key)
         if value is not MISSING:
             return value
+        near_key: object = key
         if spelling := self.keys.spell(bound, key, values[-1]):
-            return near_value(region, (key, spelling))
-        full, has_objects = b"", has_object_arguments(bound)
+            value = near_value(region, near_key := (key, spelling))
+            if value is not MISSING:
+                return value
+        has_objects = has_object_arguments(bound)
         if not self._has_seen(bound) or (
             has_objects and True not in self.identity.fingerprints
         ):
             return MISSING
-        if has_objects:
-            full = self._get_prefix(has_objects=True) + key
-        value = read_host(region, runtime, key, None, monotonic(), full)
+        prefix = self._get_prefix(has_objects=True) if has_objects else region.prefix
+        return self._read_encoded(runtime, near_key, prefix, key, spelling)
+
+    def read_plain(self, runtime: Runtime, near_key: object, bound: Bound) -> Any:
+        """Return a local hit or MISSING, for plain arguments that may be long."""
+        encoding = self.binder.encode(bound)
+        return self._read_encoded(runtime, near_key, self.region.prefix, encoding, ())
+
+    def _read_encoded(
+        self,
+        runtime: Runtime,
+        near_key: object,
+        prefix: bytes,
+        encoding: bytes | Detailed,
+        spelling: Spelling,
+    ) -> Any:
+        """Return a local hit or MISSING, after *near_key* has missed."""
+        region = self.region
+        if type(encoding) is bytes and not spelling:
+            full = prefix + encoding
+        else:
+            full = build_key(prefix, encoding, spelling)
+        if len(full) > region.max_key_bytes or type(encoding) is Detailed:
+            near_key, full = locate_call(region, full, encoding, near_key)
+            if (value := near_value(region, near_key)) is not MISSING:
+                return value
+        value = read_host(region, runtime, near_key, None, monotonic(), full)
         return MISSING if value is ABSENT else value
 
     def call(self, args: Bound, kwargs: dict[str, Any]) -> Any:
@@ -167,11 +206,11 @@ class Memo:
     def _register_before(
         self, runtime: Runtime | None, call: Call, steps: Steps[Any]
     ) -> Steps[Any]:
-        if type(call.canonical) is not bytes:
+        if (encoded := call.encoded) is None:
             return self.aliases.register_before(runtime, (), steps)
         if runtime is not None and not self._has_seen(call.bound):
             self._seen_types.add(tuple(map(type, call.bound)))
-        return self.aliases.register_before(runtime, (call.canonical,), steps)
+        return self.aliases.register_before(runtime, (encoded,), steps)
 
     def _has_seen(self, bound: Bound) -> bool:
         """Whether a call with these types has registered its form.
@@ -187,11 +226,14 @@ class Memo:
         region, key = self.region, call.near_key
         value = near_value(region, key)
         if value is MISSING and (
-            type(call.canonical) is not bytes or self._has_seen(call.bound)
+            type(call.canonical) not in ENCODINGS or self._has_seen(call.bound)
         ):
-            full = self._build_key(call) if call.spelling or call.has_objects else b""
-            value = read_host(region, runtime, key, call.bound, monotonic(), full)
-        return MISSING if value is ABSENT else value
+            has_objects, encoding = call.has_objects, self.keys.encode(call)
+            prefix = (
+                self._get_prefix(has_objects=True) if has_objects else region.prefix
+            )
+            return self._read_encoded(runtime, key, prefix, encoding, call.spelling)
+        return value
 
     def request_for(
         self, runtime: Runtime, /, *args: Any, **kwargs: Any
@@ -200,13 +242,13 @@ class Memo:
         return self._build_request(runtime, self.keys.identify(args, kwargs))
 
     def _build_request(self, runtime: Runtime | None, call: Call) -> LoadRequest:
-        full, hashed = self.locate(runtime, call)
+        near_key, full = self._locate(call, is_stored=runtime is not None)
         name, packed = self._pack_for_owner(call)
         policy, settings = self._policy_for(call), self._settings
         timeout = resolve_load_timeout(runtime, settings.load_timeout)
         op = LoadKey(
             full,
-            hashed,
+            key_hash(full),
             timeout,
             current_chain(),
             name,
@@ -216,7 +258,8 @@ class Memo:
             wait_timeout=settings.freshness.wait_timeout,
         )
         loader = partial(self.function, *call.args, **call.kwargs)
-        request = LoadRequest(call.near_key, op, loader, policy, self._errors)
+        request = LoadRequest(near_key, op, loader, policy, self._errors)
+        request.may_cancel = has_chosen_timeout(runtime, settings.load_timeout)
         if settings.key is not None or not are_plain(map(type, call.bound)):
             request.matches_key = partial(
                 self.keys.matches, call, call.args, call.kwargs
@@ -226,9 +269,9 @@ class Memo:
         return request
 
     def _snapshot(self, call: Call, request: LoadRequest) -> LoadRequest:
-        args, kwargs = call.copy_arguments()
+        args, kwargs = self.keys.copy_arguments(call)
         # The function may change its own copy, so the key is checked on a second one.
-        matches_key = partial(self.keys.matches, call, *call.copy_arguments())
+        matches_key = partial(self.keys.matches, call, *self.keys.copy_arguments(call))
         loader = partial(self.function, *args, **kwargs)
         return replace(request, loader=loader, matches_key=matches_key)
 
@@ -273,7 +316,7 @@ class Memo:
         )
         call = self.keys.identify(*arguments)
         self.region.resolve_variant()
-        if key != self._build_key(call):
+        if key != self._locate(call)[1]:
             raise ValueError("this process has another version of the function")
         return call
 
@@ -316,41 +359,44 @@ class Memo:
     def peek(self, runtime: Runtime | None, *calls: Call) -> Steps[Any]:
         """Return the first stored result of *calls*, or MISSING."""
         for call in calls:
-            full, hashed = self.locate(runtime, call)
-            held = yield from look_up(self.region, runtime, call.near_key, full, hashed)
+            near_key, full = self._locate(call, is_stored=runtime is not None)
+            held = yield from look_up(
+                self.region, runtime, near_key, full, key_hash(full)
+            )
             if held is not None and held.fresh:
                 return held.value
         return MISSING
 
     def delete(self, runtime: Runtime | None, *calls: Call) -> Steps[bool]:
         """Delete results, however they were written; return whether one existed."""
-        keys = [*dict.fromkeys(self.locate(runtime, call)[0] for call in calls)]
-        steps = delete_many(self.region, runtime, keys)
+        keys = [*dict.fromkeys(self.build_key(runtime, call) for call in calls)]
+        steps = delete_many(self.region, runtime, [*map(self.region.shorten_key, keys)])
         return bool((yield from self.aliases.delete_after(runtime, keys, steps)))
 
     def store(self, value: Any, runtime: Runtime | None, call: Call) -> Steps[None]:
         """Store *value* as the result of *call*, overriding a load in progress."""
         region = self.region
-        full, _ = self.locate(runtime, call)
+        full = region.shorten_key(whole := self.build_key(runtime, call))
         stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
         region.check_size(runtime, full, stored)
         item = Change(full, stored, ttl_ms)
         write = partial(write_one, region, runtime, Verb.SET, item)
         steps = self._register_before(runtime, call, write())
-        yield from self.aliases.delete_after(runtime, [full], steps, restore=write)
+        yield from self.aliases.delete_after(runtime, [whole], steps, restore=write)
 
     def refresh(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         """Run the function now, and store and return its result."""
         request = self._build_request(runtime, call)
         steps = refresh(self.region, runtime, request)
-        steps = self.aliases.delete_around_load(runtime, request.op.key, steps)
+        whole = self.build_key(runtime, call)
+        steps = self.aliases.delete_around_load(runtime, whole, steps)
         return self._register_before(runtime, call, steps)
 
     def key_for(self, /, *args: Any, **kwargs: Any) -> bytes:
         """Return the key of this call in the cluster."""
-        runtime, call = self.region.bind(), self.keys.identify(args, kwargs)
+        self.region.bind()
         self.region.resolve_variant()
-        return self.region.checked_key(runtime, self._build_key(call))[0]
+        return self._locate(self.keys.identify(args, kwargs))[1]
 
 
 def _shareable_policy(policy: StorePolicy, scope: loading) -> StorePolicy:

@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from meshcache.codec.forms import (
     ARGUMENTS,
+    MAX_BYTES,
     MAX_KEYS,
     Form,
     TooManyKeys,
@@ -76,7 +77,7 @@ class Usage(NamedTuple):
             keys.add(plain)
             for form in self.forms:
                 keys |= apply_form(plain, form, place)
-                if len(keys) > MAX_KEYS:
+                if len(keys) > MAX_KEYS or (len(keys) - 1) * len(key) > MAX_BYTES:
                     raise TooManyKeys
         return keys
 

@@ -5,7 +5,7 @@ An entry may be stale, a cached error, or undecodable; `classify` tells these ap
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
@@ -105,7 +105,7 @@ def read_host(  # noqa: PLR0917 - the hot path
 
     A key whose variant is not the region's is passed as *full*.
     """
-    store, prefix, max_key_bytes = runtime.store, region.prefix, runtime.max_key_bytes
+    store, prefix, max_key_bytes = runtime.store, region.prefix, region.max_key_bytes
     if full:
         prefix, key = full, None
     elif type(near_key) is bytes:
@@ -423,7 +423,7 @@ def read_many(
     Raises:
         KeyRefused: two distinct cache keys are equal in a dict.
     """
-    check_distinct(region, keys)
+    check_distinct(region.near_key, keys)
     values: dict[Any, Any] = {}
     unanswered = 0
     if runtime is None:
@@ -488,7 +488,7 @@ def read_local_many(
     left = _read_near(region, runtime, keys, values)
     where = runtime.store.segments, runtime.store.shared, region.prefix
     doorkeeper = runtime.near.doorkeeper if region.near_seconds else None
-    now, max_key_bytes, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
+    now, max_key_bytes, decode = monotonic(), region.max_key_bytes, region.codec.decode
     found = find_many(values, *where, left, now, max_key_bytes, doorkeeper, decode)
     names, elsewhere, rest, count = found
     region.counters.add("host", count)
@@ -550,13 +550,13 @@ def _consume_plain(
     return [(at[position], items[position]) for position in rest]
 
 
-def check_distinct(region: Region, keys: Sequence[object]) -> None:
+def check_distinct(identify: Callable[[Any], object], keys: Sequence[object]) -> None:
     """Refuse keys such as `1` and `True`, which would collide in the result."""
     if are_plain(map(type, keys)):
         return
     known: dict[Any, tuple[object, object]] = {}
     for key in keys:
-        near_key = region.near_key(key)
+        near_key = identify(key)
         first, other = known.setdefault(key, (key, near_key))
         if other != near_key:
             raise KeyRefused(

@@ -18,7 +18,7 @@ from meshcache.codec.compression import MAX_EXPANDED, Compression, compress
 from meshcache.codec.counters import CounterCodec, add_counter_support
 from meshcache.codec.envelope import MARK, Envelope, Kind, tag_hash
 from meshcache.codec.failure import Failure, encode_failure
-from meshcache.codec.keys import encode_key, full_key
+from meshcache.codec.keys import digest_key, encode_key, full_key
 from meshcache.codec.values import (
     BytesCodec,
     Codec,
@@ -33,9 +33,7 @@ from meshcache.errors import (
     MeshCacheError,
     ValueTooLarge,
 )
-from meshcache.hashing import (
-    key_hash,
-)
+from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash
 from meshcache.lifecycle import default
 from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
@@ -44,6 +42,7 @@ from meshcache.model import UNSET
 from meshcache.operations.bypass import is_bypassed, must_unbind
 from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy, limit_tags
 from meshcache.operations.ttl import Ttl, checked_entry_ttl
+from meshcache.operations.unstored import UnstoredStreak
 from meshcache.redaction import redact_key
 from meshcache.runtime.loading.loaders import Loaded, Loader
 from meshcache.runtime.metrics.counters import ReadCounters
@@ -62,6 +61,8 @@ WARNING_INTERVAL: Final = 60.0
 _MILLISECOND: Final = 0.001
 
 MAX_KEY: Final = 65_536
+MIN_CALL_KEY: Final = 4096
+"""A memoized call's key may have this size even if `max_key_bytes` is lower."""
 MAX_NAME: Final = 1000
 
 # Exact `str` and `int` keys are their own near keys; all others go by their encoding,
@@ -129,6 +130,9 @@ class Region:
         self._keep_ms: Final = freshness.keep_ms
         self.id = _compute_near_id(self.prefix, codec, near_ttl, copy=copy)
         self.counters = ReadCounters()
+        self.streak = UnstoredStreak(
+            self.label, self.counters, is_watching=variant is not None
+        )
         self.identity: Prepared | None = None
         self.rebuild: Callable[[], Region] | None = None
         self.check: Callable[[Region, Runtime], None] | None = None
@@ -139,6 +143,7 @@ class Region:
         self.shelf = NearShelf(self.id)
         self._node_source = node_source
         self.near_seconds = 0.0
+        self.max_key_bytes = MIN_CALL_KEY
         self.random = random.Random()
         self._loader: Loader | None = None
         self._has_warned = self._has_warned_of_decoding = False
@@ -268,6 +273,8 @@ class Region:
 
     def rebind(self, runtime: Runtime | None) -> None:
         """Use *runtime* from now on. With None, ask the node at the next use."""
+        if runtime is not None:
+            self.max_key_bytes = self._compute_key_limit(runtime)
         self.runtime = runtime
         if runtime is None:
             self.shelf, self.entries = NearShelf(self.id), {}
@@ -278,6 +285,11 @@ class Region:
         if must_unbind(self):
             # Force the slow path, which checks for a bypass.
             self.runtime, self.entries = None, {}
+
+    def _compute_key_limit(self, runtime: Runtime) -> int:
+        if self.identity is None:
+            return runtime.max_key_bytes
+        return min(max(runtime.max_key_bytes, MIN_CALL_KEY), MAX_KEY - 1)
 
     def _compute_near_ttl(self, config: Config) -> float:
         """Return the TTL of near entries; 0 if the near cache is disabled."""
@@ -327,9 +339,13 @@ class Region:
             self.checked_key(runtime, max(names, key=len))
         return names
 
+    def shorten_key(self, full: bytes) -> bytes:
+        """Return the key under which this process stores a memoized call."""
+        return full if len(full) <= self.max_key_bytes else _digest_full_key(full)
+
     def checked_key(self, runtime: Runtime | None, full: bytes) -> tuple[bytes, int]:
         """Return *full* and its hash, unless it is over the limit."""
-        limit = MAX_KEY if runtime is None else runtime.config.max_key_bytes
+        limit = MAX_KEY if runtime is None else self._compute_key_limit(runtime)
         if len(full) > limit:
             raise key_too_long(full, limit)
         return full, key_hash(full)
@@ -356,12 +372,12 @@ class Region:
             advice = f"{advise_large_value(runtime.config)}; or {advice}"
         subject = f"the value of {redact_key(full)}" if full else "the value"
         return ValueTooLarge(
-            f"{subject} in {self._label} takes {size} bytes, over "
+            f"{subject} in {self.label} takes {size} bytes, over "
             f"max_value_bytes={limit}; {advice}"
         )
 
     @property
-    def _label(self) -> str:
+    def label(self) -> str:
         """The name of the memoized function or the cache, for messages."""
         return self.name.split("|")[1] if "|" in self.name else self.name
 
@@ -465,18 +481,18 @@ class Region:
             _log.warning(
                 "a stored value of %s cannot be decoded, and is treated as a miss "
                 "(further ones are only counted): %s",
-                self._label,
+                self.label,
                 error,
             )
 
-    def record_unstored(self, error: Exception) -> None:
+    def record_unstored(self, error: Exception | str) -> None:
         """Count a result that cannot be stored, and log the first one's reason."""
         self.counters.unstored()
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "the result of %s is not cached, so every call runs the loader: %s",
-                self._label,
+                self.label,
                 error,
             )
 
@@ -528,6 +544,17 @@ class Region:
             return 0
         reduction = self.random.random() * self.jitter
         return int(seconds * (1 - reduction) * 1000) or 1
+
+
+def list_stored_keys(full: bytes) -> list[bytes]:
+    """Return what `Region.shorten_key` gives with each possible `max_key_bytes`."""
+    whole = [full] if len(full) < MAX_KEY else []
+    return whole if len(full) <= MIN_CALL_KEY else [*whole, _digest_full_key(full)]
+
+
+def _digest_full_key(full: bytes) -> bytes:
+    start = full.index(b"\0", VARIANT_BYTES if full[:1] == VARIANT else 0) + 1
+    return full[:start] + digest_key(full[start:])
 
 
 def _checked_tag(tag: object) -> str:

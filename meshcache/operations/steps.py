@@ -43,14 +43,15 @@ Result = TypeVar("Result")
 class CallLoader:
     """Run *loader* in the caller's own context, inside *scope*.
 
-    An awaitable is cancelled after *timeout* seconds, or later if it overran before
-    (see `runtime.loading.loops`); a plain function cannot be. If the caller's event
-    loop stalls, *give_up* is called to release the lease, and returns whether it did.
+    Given a *timeout*, an awaitable is cancelled after so many seconds, or later if it
+    overran before (see `runtime.loading.loops`); a plain function cannot be. If the
+    caller's event loop stalls, *give_up* is called to let waiters load too, and returns
+    whether it did.
     """
 
     loader: Callable[[], Any]
     scope: loading
-    timeout: float
+    timeout: float | None
     give_up: Callable[[], bool] | None = None
 
 
@@ -403,11 +404,16 @@ async def _acall_with_timeout(runtime: Runtime | None, step: CallLoader) -> Any:
     overruns = Overruns() if runtime is None else runtime.loops.overruns
     hashed = step.scope.hashes[-1] if step.scope.hashes else 0
     factor, started, work = overruns.get_factor(hashed), monotonic(), None
-    if runtime is not None and step.give_up is not None:
-        work = runtime.loops.begin(asyncio.get_running_loop(), step.give_up)
+    seconds = step.timeout and step.timeout * factor
+    if runtime is not None and (give_up := step.give_up) is not None:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        # A loader that blocks the loop itself is at work, as a plain function is.
+        work = runtime.loops.begin(
+            loop, lambda: asyncio.current_task(loop) is not task and give_up()
+        )
     try:
         with step.scope:
-            async with asyncio.timeout(step.timeout * factor) as limit:
+            async with asyncio.timeout(seconds) as limit:
                 value = await _acall_loader(step.loader)
     except TimeoutError:
         if not limit.expired():
@@ -416,14 +422,14 @@ async def _acall_with_timeout(runtime: Runtime | None, step: CallLoader) -> Any:
         raise LoadTimeout(
             "LoadTimeout",
             f"{describe_callable(step.loader)} took longer than "
-            f"{step.timeout * factor} s and was cancelled; raise load_timeout= if it "
+            f"{seconds} s and was cancelled; raise load_timeout= if it "
             "needs more time",
         ) from None
     finally:
         step.scope.abandon()
         if runtime is not None and work is not None:
             runtime.loops.end(work)
-    if factor > 1 and monotonic() - started < step.timeout:
+    if factor > 1 and step.timeout and monotonic() - started < step.timeout:
         overruns.reset(hashed)
     return value
 

@@ -40,6 +40,16 @@ def record_holder(  # noqa: PLR0917
         rows[at + Row.REQUEST] = _request(route, number)
 
 
+def expire_lease(store: Store, lease: LoadLease, hashed: int) -> None:
+    """Make a lease overdue; see `LoadLeases.successor`.
+
+    It takes no lock. If the row gets a new lease just now, that costs a second load.
+    """
+    rows, at = store.rows[hashed >> store.shift], lease.row * ROW_WORDS
+    if 0 <= at < len(rows) and rows[at + Row.TOKEN] == lease.token:
+        rows[at + Row.UNTIL] = 0
+
+
 def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[LoadLease, int]]:
     """Yield the leases of a member, each with a hash that selects its segment."""
     for lease, hashed, _ in _find(store, Row.CALLER, _member(caller)):

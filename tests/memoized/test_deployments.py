@@ -14,6 +14,8 @@ from textwrap import dedent
 
 import pytest
 
+import meshcache
+
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
@@ -213,3 +215,9 @@ def test_functions_of_a_script_share_results_with_their_cloudpickled_copies(
 
     expected = [*["load"] * 6, results, results, "load", results]
     assert expected == python("script.py").splitlines()
+
+
+def test_dill_can_follow_the_globals_of_a_memoized_function():
+    dill = pytest.importorskip("dill")
+
+    assert dill.detect.globalvars(meshcache.memoize(dedent), recurse=True)

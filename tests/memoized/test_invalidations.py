@@ -103,3 +103,15 @@ def test_an_object_with_invalidation_methods_of_its_own_is_called():
     commit({some: [1, 2], whole: None})
 
     assert ([(1,), (2,)], [None]) == (some.calls, whole.calls)
+
+
+def test_a_commit_reaches_long_calls_and_every_further_argument(node):
+    database, cache, rows = ["old"], node.cache("c"), ["t" * 5000, "t" * 70_000]
+    one = cache.memoize(name="one")(lambda row: database[0])
+    many = cache.memoize_many(name="many")(lambda rows, language: {1: database[0]})
+    assert ["old"] * 3 == [*map(one, rows), many([1], "no")[1]]
+
+    database[0] = "new"
+    commit({one: rows, many: [1]})
+
+    assert ["new"] * 3 == [*map(one, rows), many([1], "no")[1]]

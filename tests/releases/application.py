@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from enum import Enum
 from importlib import import_module
 from threading import Event
 from types import SimpleNamespace
@@ -42,6 +43,29 @@ caches = {name: cache(name) for name in ("kept", "set", "deleted", "tagged", "cl
 @cache("functions").memoize
 def price(number, options, **keywords):
     return globals()["database"]["price"]
+
+
+@cache("functions").memoize_many(identity="code")
+def prices(keys, currency="EUR"):
+    return dict.fromkeys(keys, database["price"])
+
+
+@cache("functions").memoize(identity="code")
+def quote(argument):
+    return database["price"]
+
+
+KEYS = [7, "tea", "t" * 3900, "t" * 20_000, (1, 2.5), UUID(int=7), Point(1, 2), Point]
+ARGUMENTS = [*KEYS, {"b": [1], "a": {Point(1, 2)}}, Point({"b": 1, "a": 2}, None)]
+Label = Enum("Generated", ["A"])
+
+
+def list_quotes():
+    return sorted({*map(quote, ARGUMENTS), *prices(KEYS).values(), prices([8])[8]})
+
+
+def invalidate_quotes():
+    return [*map(quote.invalidate, [*ARGUMENTS, Label]), prices.invalidate(*KEYS, 8)]
 
 
 def call_prices(function):

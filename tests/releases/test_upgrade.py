@@ -343,3 +343,18 @@ def test_callers_wait_for_the_loads_of_the_other_release(start, previous):
 
         assert leader("finish_loads()") == ["first", "failed"] * 5
         assert waiter("finish_loads()") == ["first", "failed"] * 5
+
+
+def test_both_releases_find_and_invalidate_the_same_results(start, previous):
+    both = [start(each, max_key_bytes="32KiB") for each in (previous, CHECKOUT)]
+    settle(*both)
+
+    for price, (loader, other) in enumerate((both, both[::-1])):
+        loader(f"database.update(price={price}), list_quotes(), quote(Label)")
+        other("database.update(price=-1)")
+        assert [price] == other("list_quotes()")
+
+        other("invalidate_quotes()")
+        loader("database.update(price=9)")
+        assert [[9], 9] == loader("list_quotes(), quote(Label)")
+        loader("invalidate_quotes()")

@@ -361,6 +361,22 @@ async def aload_rows(keys: list[str]) -> Mapping[str, float]:
     return dict.fromkeys(keys, 0.0)
 
 
+@fresh.memoize_many(ttl=5)
+def embed(texts: list[str], model: str) -> dict[str, int]:
+    return dict.fromkeys(texts, len(model))
+
+
+class Embedder:
+    @fresh.memoize_many
+    async def embed(self, texts: list[str]) -> dict[str, int]:
+        return dict.fromkeys(texts, 0)
+
+
+async def further_arguments() -> None:
+    assert_type(embed(["a"], model="small"), dict[str, int])
+    assert_type(await Embedder().embed(["a"]), dict[str, int])
+
+
 def squares(numbers: list[int]) -> dict[int, float]:
     return {number: number**2 for number in numbers}
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
-from meshcache.codec.failure import Failure, encode_failure
+from meshcache.codec.failure import STALLED_FAILURE, Failure, encode_failure
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import EndLoad
@@ -19,6 +19,7 @@ from meshcache.hashing import key_hash
 from meshcache.model import host_id_of
 from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import ABANDONED, FAILED, VALUE, encode_outcome
+from meshcache.store.remote_leases import expire_lease
 from meshcache.store.segment import UNSHARED
 from meshcache.wire.messages import LeaseRelease, LeaseSet, LoadLease
 
@@ -66,6 +67,10 @@ class LeaseReleases:
         load = EndLoad(message.store, message.lease, message.key, key_hash(message.key))
         if isinstance(message, LeaseSet):
             load = load._replace(value=message.value, ttl_ms=message.ttl_ms)
+        elif message[3:] == STALLED_FAILURE:
+            expire_lease(self._store, load.lease, load.hashed)
+            self._on_end()
+            return
         elif message.type_name:
             load = load._replace(failure=Failure(*message[3:]))
         self.end(load)

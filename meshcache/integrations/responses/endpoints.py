@@ -11,7 +11,6 @@ from threading import BoundedSemaphore
 from typing import Any, Final, ParamSpec, TypeVar, cast, final
 from weakref import WeakSet
 
-from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError
 from meshcache.integrations.responses.exchange import (
     Exchange,
@@ -24,6 +23,7 @@ from meshcache.integrations.responses.routes import WRAPPER_ATTRIBUTE
 from meshcache.integrations.responses.rules import Headers
 from meshcache.lifecycle.default import start_with_worker
 from meshcache.logs import Logger
+from meshcache.memoized.calls import encode_briefly
 from meshcache.operations.freshness import checked_seconds
 from meshcache.redaction import describe_callable
 
@@ -193,7 +193,7 @@ class _Endpoint:
             if identity is None:
                 exchange.status.detail = "key"
                 return None
-            user = encode_key(identity)
+            user = encode_briefly(identity)
         return Permit(self._ttl, user, self._build_headers(private=bool(user or guard)))
 
     def _build_headers(self, *, private: bool) -> Headers:

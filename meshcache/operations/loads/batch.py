@@ -21,12 +21,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Outcome
+from meshcache.hashing import key_hash
+from meshcache.model import MISSING
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.audit import MAX_AUDITS, start_audit
 from meshcache.operations.loads.claims import LeaseClaims
@@ -43,6 +45,7 @@ from meshcache.operations.loads.single import (
     Deferred,
     LoadRequest,
     RefreshDiscarded,
+    check_arguments,
     check_recursion,
     copy_refreshed,
     load,
@@ -52,11 +55,14 @@ from meshcache.operations.loads.single import (
 )
 from meshcache.operations.options import Tags
 from meshcache.operations.reads import (
+    ABSENT,
     UNSTORED,
     CachedValue,
     check_distinct,
     classify,
     host_value,
+    near_value,
+    read_host,
     read_local_many,
 )
 from meshcache.operations.region import Region
@@ -99,6 +105,19 @@ Loader: TypeAlias = Callable[[list[Any]], Any]
 """Takes the missing keys, and returns a mapping of their values or an awaitable."""
 
 
+class BatchCall(Protocol):
+    """A call of a memoized batch function, whose keys a `Cache` may not accept."""
+
+    def locate(self, key: Any) -> tuple[object, bytes]:
+        """Return one of its keys as the near cache and the store have it."""
+
+    def matches(self, keys: Sequence[Any]) -> bool:
+        """Return whether *keys* and the other arguments still have their content."""
+
+    def snapshot(self) -> Batch:
+        """Return its batch with copies of the mutable arguments."""
+
+
 class Batch(NamedTuple):
     """Keys to read, and how to load the missing ones.
 
@@ -110,6 +129,8 @@ class Batch(NamedTuple):
         tags_of: returns the tags of one key, in place of those of `policy`.
         wait_timeout: seconds after which it loads the keys that it waits for; 0 is off.
         wrap_fetch: wraps the steps that fetch or load the keys that this host lacks.
+        call: has the keys in the cache; None if the region can encode them.
+        may_cancel: see `LoadRequest`.
     """
 
     keys: Sequence[Any]
@@ -119,6 +140,8 @@ class Batch(NamedTuple):
     tags_of: Callable[[Any], Tags] | None = None
     wait_timeout: float = 0.0
     wrap_fetch: Callable[[Runtime, list[Any], Steps[None]], Steps[None]] | None = None
+    call: BatchCall | None = None
+    may_cancel: bool = True
 
 
 class _Key(NamedTuple):
@@ -145,8 +168,10 @@ def load_many(
         KeyRefused: two distinct cache keys are equal in a dict.
         LoadError, LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
     """
-    check_distinct(region, batch.keys)
-    batch = batch._replace(timeout=resolve_load_timeout(runtime, batch.timeout))
+    if batch.call is None:
+        check_distinct(region.near_key, batch.keys)
+    if not batch.timeout:
+        batch = batch._replace(timeout=resolve_load_timeout(runtime, 0))
     try:
         return (yield from _BatchLoad(region, batch, read=True).execute(runtime))
     except Exception:
@@ -181,7 +206,7 @@ class _BatchLoad:
         if runtime is not None:
             if region.freshness.audit:
                 yield from self._audit_sample(runtime, keys)
-            read_local_many(region, runtime, keys, values)
+            self._read_local(runtime, keys, values)
         missing = [
             self._describe_key(runtime, key) for key in keys if key not in values
         ]
@@ -197,6 +222,27 @@ class _BatchLoad:
         for _ in range(len(keys) - len(values)):
             region.counters.miss()
         return {key: values[key] for key in keys if key in values}
+
+    def _read_local(
+        self, runtime: Runtime, keys: list[Any], values: dict[Any, Any]
+    ) -> None:
+        region, call = self.region, self.batch.call
+        if call is None:
+            read_local_many(region, runtime, keys, values)
+            return
+        for key in keys:
+            near_key, full = call.locate(key)
+            value = near_value(region, near_key) if region.entries else MISSING
+            if value is MISSING:
+                value = read_host(region, runtime, near_key, None, monotonic(), full)
+            if value is not MISSING and value is not ABSENT:
+                values[key] = value
+
+    def _locate(self, runtime: Runtime | None, key: Any) -> tuple[object, bytes, int]:
+        if self.batch.call is None:
+            return self.region.near_key(key), *self.region.locate_key(runtime, key)
+        near_key, full = self.batch.call.locate(key)
+        return near_key, full, key_hash(full)
 
     def _trace(self, steps: Steps[None]) -> Steps[None]:
         """Run *steps* in a span, which names the farthest tier that has answered."""
@@ -217,11 +263,11 @@ class _BatchLoad:
 
     def _describe_key(self, runtime: Runtime | None, key: Any) -> _Key:
         region, batch = self.region, self.batch
-        located, tags = region.locate_key(runtime, key), batch.policy.tags
+        (near_key, full, hashed), tags = self._locate(runtime, key), batch.policy.tags
         if batch.tags_of is not None:
             tags = region.tag_hashes(batch.tags_of(key))
-        op = LoadKey(*located, batch.timeout, self.chain, tags=tags)
-        return _Key(key, region.near_key(key), op)
+        op = LoadKey(full, hashed, batch.timeout, self.chain, tags=tags)
+        return _Key(key, near_key, op)
 
     def _fetch_missing(
         self, runtime: Runtime, missing: list[_Key], values: dict[Any, Any]
@@ -252,7 +298,7 @@ class _BatchLoad:
             max_wait = started + self.region.freshness.soft_timeout - monotonic()
             yield from refresh.execute(max_wait)
             for name, cached in refresh.loaded.items():
-                near_key = self.region.near_key(name)
+                near_key = self._locate(runtime, name)[0]
                 self.found[name] = copy_refreshed(
                     self.region, runtime, near_key, cached
                 )
@@ -365,6 +411,7 @@ class _BatchLoad:
                     leased.append(key)
                     context = region, runtime, key.near_key, policy, outcome, key.op
                     lease = leases[key.key] = PendingLoad(*context, self._claims)
+                    lease.copy_result = self.batch.call is not None
                     if key.old is not None and not self.read:
                         lease.replaces = key.old.got.version
         if leased:
@@ -424,19 +471,12 @@ class _BatchLoad:
         # Half the depth is left for nested loads. Recursion into a key that is cut off
         # here is not detected, and ends in a timeout.
         chain = (*self.chain, *(key.op.hashed for key in keys))[: MAX_DEPTH // 2]
-        run = batch.loader if self.read else wrap_in_hooks(batch.loader)
-        loader = partial(run, [key.key for key in keys])
         scope = loading(chain, cache=self.region.name, declared=batch.policy.tags)
         started = monotonic()
         # The leases of keys that the loader omits pass to their waiters.
         failed: BaseException = Absent()
         try:
-            step = CallLoader(loader, scope, batch.timeout)
-            # Another host's lease would be given up whether or not anybody waits, and
-            # a loader that blocks its loop would then never have its keys stored.
-            local = (load for load in leases.values() if load.is_local)
-            running = run_loader(self.region, step, local, keys=len(keys))
-            loaded = _check_mapping(batch.loader, (yield from running))
+            loaded = yield from self._run_loader([k.key for k in keys], scope, leases)
             self._check_shareable(scope)
             cost = monotonic() - started
             present = [key for key in keys if key.key in loaded]
@@ -460,6 +500,25 @@ class _BatchLoad:
                 raise
         finally:
             yield from fail_loads([*leases.values()], failed, scope)
+
+    def _run_loader(
+        self, keys: list[Any], scope: loading, leases: dict[Any, PendingLoad]
+    ) -> Steps[Mapping[Any, Any]]:
+        region, batch = self.region, self.batch
+        run = batch.loader if self.read else wrap_in_hooks(batch.loader)
+        limit = batch.timeout if batch.may_cancel or not self.read else None
+        step = CallLoader(partial(run, [*keys]), scope, limit)
+        matches = partial(batch.call.matches, keys) if batch.call and leases else None
+        check_arguments(region, matches, scope)
+        result = yield from run_loader(region, step, leases.values(), keys=len(keys))
+        check_arguments(region, matches, scope)
+        loaded = _check_mapping(batch.loader, result)
+        if loaded and not any(key in loaded for key in keys):
+            region.streak.extend(
+                "the dict that it returned has none of the keys that it was given; "
+                "check that they have the same type"
+            )
+        return loaded
 
     def _load_groups(
         self, keys: list[_Key], leases: dict[Any, PendingLoad], size: int
@@ -490,7 +549,19 @@ class _BatchLoad:
         """Return the request that loads one key on its own."""
         loader = _adapt_loader(self.batch.loader, key.key)
         policy = self.batch.policy._replace(tags=key.op.tags)
-        return LoadRequest(key.near_key, key.op, loader, policy, BUILTIN)
+        request = LoadRequest(key.near_key, key.op, loader, policy, BUILTIN)
+        request.may_cancel = self.batch.may_cancel
+        if (call := self.batch.call) is not None:
+            request.matches_key = partial(call.matches, [key.key])
+            request.snapshot = lambda _: self.detach().single_request(key)
+        return request
+
+    def detach(self) -> _BatchLoad:
+        """Return a load for the background, which the caller's changes do not reach."""
+        batch = self.batch
+        if batch.call is not None:
+            batch = batch.call.snapshot()._replace(timeout=batch.timeout)
+        return _BatchLoad(self.region, batch, read=False)
 
 
 class _BatchRefresh:
@@ -515,7 +586,8 @@ class _BatchRefresh:
         names = (b"%d %b" % (len(key.op.key), key.op.key) for key in self._keys)
         name = xxh3_128_digest(b"".join(names))
         try:
-            loaded = yield Refresh(name, self._steps, max(max_wait, 0.0))
+            steps = partial(self._steps, self._loading.detach())
+            loaded = yield Refresh(name, steps, max(max_wait, 0.0))
         except Exception as error:  # The stale values are served instead.
             if not may_serve_stale(error):
                 raise
@@ -524,9 +596,8 @@ class _BatchRefresh:
             if loaded is not PENDING:
                 self.loaded = loaded
 
-    def _steps(self) -> Steps[dict[Any, CachedValue]]:
+    def _steps(self, newer: _BatchLoad) -> Steps[dict[Any, CachedValue]]:
         region, runtime = self._loading.region, self._runtime
-        newer = _BatchLoad(region, self._loading.batch, read=False)
         try:
             for key in (yield from newer.load_in_chunks(runtime, self._keys)):
                 assert key.old is not None

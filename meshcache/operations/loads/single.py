@@ -16,6 +16,7 @@ from typing import Any, Final
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import tags_of
 from meshcache.codec.failure import ABSENT_FAILURE, Failure
+from meshcache.config.capacity import DefaultTimeout
 from meshcache.engine.ops import EndLoad, Outcome
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.operations.freshness import Age, StorePolicy
@@ -98,6 +99,7 @@ class LoadRequest:
         strict: raise if the result cannot be stored.
         on_acquired: sees the outcome of a wait first, and may raise `Deferred`.
         claims: those of the batch that would then have the lease.
+        may_cancel: the timeout also ends an async loader that its caller runs.
     """
 
     near_key: object
@@ -112,12 +114,25 @@ class LoadRequest:
     strict: bool = False
     on_acquired: Callable[[Outcome], None] | None = None
     claims: LeaseClaims | None = None
+    may_cancel: bool = True
+
+    @property
+    def time_limit(self) -> float | None:
+        """The seconds after which an async loader is cancelled; None for never."""
+        return self.op.timeout if self.may_cancel or self.in_background else None
+
+
+def has_chosen_timeout(runtime: Runtime | None, timeout: float) -> bool:
+    """Return whether the user has set a function's *timeout*, or the node's."""
+    return bool(timeout) or (
+        runtime is not None and type(runtime.config.load_timeout) is not DefaultTimeout
+    )
 
 
 def resolve_load_timeout(runtime: Runtime | None, timeout: float) -> float:
     """Return the load timeout in seconds; a *timeout* of 0 means the node's setting."""
     default = NO_NODE_TIMEOUT if runtime is None else runtime.config.load_timeout
-    return timeout or default
+    return timeout or float(default)
 
 
 def load(region: Region, runtime: Runtime | None, request: LoadRequest) -> Steps[Any]:
@@ -383,13 +398,13 @@ def load_with_lease(
     scope, started = _create_scope(region, op), monotonic()
     try:
         if request.matches_key is not None:
-            _check_arguments(request, scope)  # They may have changed during the wait.
+            _check_request(region, request, scope)  # The wait may have been long.
         try:
-            step = CallLoader(request.loader, scope, op.timeout)
+            step = CallLoader(request.loader, scope, request.time_limit)
             value = yield from run_loader(region, step, [pending])
         finally:
-            if request.in_background:
-                _check_arguments(request, scope)
+            if request.matches_key is not None or request.in_background:
+                _check_request(region, request, scope)
         return (yield from pending.complete(value, monotonic() - started, scope))
     except BaseException as error:
         yield from fail_loads([pending], error, scope)
@@ -398,10 +413,10 @@ def load_with_lease(
 
 def load_unshared(region: Region, request: LoadRequest) -> Steps[CachedValue]:
     """Run the loader for this caller only, without a lease."""
-    scope, timeout = _create_scope(region, request.op), request.op.timeout
+    scope, timeout = _create_scope(region, request.op), request.time_limit
     value = yield from run_loader(region, CallLoader(request.loader, scope, timeout))
     if request.in_background:
-        _check_arguments(request, scope)
+        _check_request(region, request, scope)
     return CachedValue(value, Age.FRESH, UNSTORED)
 
 
@@ -411,10 +426,20 @@ def _create_scope(region: Region, op: LoadKey) -> loading:
     )
 
 
-def _check_arguments(request: LoadRequest, scope: loading) -> None:
+def check_arguments(
+    region: Region, matches_key: Callable[[], bool] | None, scope: loading
+) -> None:
     """Keep the result private if the arguments no longer match the key."""
-    if request.matches_key is not None and not request.matches_key():
+    if matches_key is not None and not scope.private and not matches_key():
         scope.private = True
+        region.record_unstored(
+            "an argument changed during the call; change only copies of the "
+            "arguments, or leave that one out with ignore= or key="
+        )
+
+
+def _check_request(region: Region, request: LoadRequest, scope: loading) -> None:
+    check_arguments(region, request.matches_key, scope)
     if scope.private and request.in_background:
         raise RefreshDiscarded
 

@@ -529,7 +529,7 @@ def test_memoize_many_entries_are_separate_from_cache_keys(users, table):
 
 
 @pytest.mark.parametrize(
-    "function", [lambda: 0, lambda a, b: {}, lambda *, keys: {}, lambda **keys: {}]
+    "function", [lambda: 0, lambda *keys: {}, lambda *, keys: {}, lambda **keys: {}]
 )
 def test_memoize_many_rejects_other_signatures(users, function):
     with pytest.raises(ConfigError, match="one list of keys"):

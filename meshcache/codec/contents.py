@@ -1,0 +1,189 @@
+"""The content of the data that can be an argument, but not a key of a `Cache`.
+
+Content is what a function can observe, without the layout in memory. So a view and its
+copy are one argument, and so are frames with different chunks. The payloads of values
+keep that layout, which is why Arrow's format cannot serve here.
+
+The readers raise ValueError for state that they cannot see.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import (
+    ChainMap,
+    Counter,
+    OrderedDict,
+    UserDict,
+    UserList,
+    UserString,
+    defaultdict,
+    deque,
+)
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from hashlib import blake2b
+from types import SimpleNamespace
+from typing import Any, Final, TypeAlias
+
+from msgpack import packb
+
+from meshcache.codec.arrays import dump_array
+from meshcache.codec.classes import get_imported
+from meshcache.codec.converters import (
+    is_python_class,
+    list_allowed_attributes,
+    list_record_fields,
+    list_slots,
+)
+from meshcache.codec.field_types import make_field_type_converter
+from meshcache.codec.library import find_library_converter, is_array
+
+StateReader: TypeAlias = Callable[[Any], dict[str, Any]]
+
+_WRAPPERS: Final = frozenset(
+    {ChainMap, SimpleNamespace, UserDict, UserList, UserString}
+)
+_CONTAINERS: Final[dict[type[Any], Callable[[Any], object]]] = {
+    array: lambda value: (value.typecode, compute_digest([value])),
+    bytearray: lambda value: compute_digest([value]),
+    Counter: lambda value: (dict(value), vars(value)),
+    OrderedDict: lambda value: ([*value.items()], vars(value)),
+    defaultdict: lambda value: (dict(value), value.default_factory),
+    deque: lambda value: ([*value], value.maxlen),
+}
+
+_ROWS_AT_ONCE: Final = 65_536
+"""Rows of a column that are Python objects at the same time."""
+
+
+def compute_digest(buffers: Iterable[Any]) -> bytes:
+    """Return a digest for which nobody can find other data, not even on purpose."""
+    state = blake2b(digest_size=32)
+    for buffer in buffers:
+        state.update(buffer)
+    return state.digest()
+
+
+@lru_cache(maxsize=256)
+def find_state_reader(cls: type[Any]) -> StateReader | None:
+    """Return what lists all attributes of a record; None for other classes.
+
+    It leaves out a `cached_property`, or reading that would change the key.
+    """
+    fields = () if cls in _WRAPPERS else list_record_fields(cls)
+    is_visible = cls is SimpleNamespace or all(map(_has_visible_state, cls.__mro__))
+    if fields is None or not is_visible or hasattr(cls, "_sa_class_manager"):
+        return None
+    derived = list_allowed_attributes(cls, ()).difference(fields)
+    slots = sorted(list_slots(cls) - derived)
+
+    def read_state(value: Any) -> dict[str, Any]:
+        state = dict(getattr(value, "__dict__", ()))
+        for name in derived:
+            state.pop(name, None)
+        for name in slots:
+            if (item := getattr(value, name, state)) is not state:
+                state[name] = item
+        for name in fields:  # A descriptor may keep one elsewhere.
+            if name not in state and hasattr(value, name):
+                state[name] = getattr(value, name)
+        return state
+
+    return read_state
+
+
+def _has_visible_state(base: type[Any]) -> bool:
+    return base is object or base.__module__ == "typing" or is_python_class(base)
+
+
+@lru_cache(maxsize=256)
+def find_content_reader(cls: type[Any]) -> Callable[[Any], object] | None:
+    """Return what converts a container, a pattern or a URL to built-in data."""
+    converter = make_field_type_converter(cls)
+    return converter.to_payload if converter else _CONTAINERS.get(cls)
+
+
+@lru_cache(maxsize=256)
+def find_array_reader(cls: type[Any]) -> Callable[[Any], object] | None:
+    """Return what converts an array, a frame or an index to its name and its parts."""
+    converter = find_library_converter(cls)
+    if converter is None or not is_array(converter.name):
+        return None
+    read = _ARRAY_READERS.get(converter.name, converter.to_payload)
+    return lambda value: (converter.name, read(value))
+
+
+def _read_array(value: Any) -> object:
+    if value.dtype.kind in "OT":  # Objects, and strings of any length.
+        return str(value.dtype), value.shape, value.ravel().tolist()
+    payload: Any = dump_array(get_imported("numpy").asarray(value, order="C"))
+    dtype, shape, _, data = payload
+    return dtype, shape, compute_digest([data] if type(data) is bytes else data)
+
+
+def _digest_rows(column: Any, to_list: Callable[[Any], list[object]]) -> bytes:
+    """Return the digest of a column of numbers, decimals, text or bytes."""
+    starts = range(0, len(column), _ROWS_AT_ONCE)
+    slices = (to_list(column.slice(start, _ROWS_AT_ONCE)) for start in starts)
+    return compute_digest(packb(rows, default=str) for rows in slices)
+
+
+def _read_polars_frame(frame: Any) -> object:
+    return frame.height, [*map(_read_polars_series, frame.get_columns())]
+
+
+def _read_polars_series(series: Any) -> object:
+    return series.name, str(series.dtype), _read_polars_values(series)
+
+
+def _read_polars_values(series: Any) -> object:
+    polars, dtype = get_imported("polars"), series.dtype
+    if dtype == polars.Object:
+        raise ValueError("a polars column holds Python objects; cast it or drop it")
+    if dtype == polars.Struct:
+        parts = [series.is_null(), *series.drop_nulls().struct.unnest().get_columns()]
+    elif dtype == polars.Array:
+        parts = [series.arr.to_list()]
+    elif dtype == polars.List:
+        lengths = series.list.len()
+        parts = [lengths, series.filter(lengths > 0).explode()]
+    else:  # Python's own times have no nanoseconds.
+        exact = series.to_physical() if dtype.is_temporal() else series
+        return _digest_rows(exact, polars.Series.to_list)
+    return [*map(_read_polars_values, parts)]
+
+
+def _read_arrow_table(table: Any) -> object:
+    fields = [(f.name, str(f.type), f.nullable, f.metadata) for f in table.schema]
+    columns = [*map(_read_arrow_values, table.columns)]
+    return table.num_rows, table.schema.metadata, fields, columns
+
+
+def _read_arrow_values(column: Any) -> object:
+    pyarrow, kind = get_imported("pyarrow"), column.type
+    types = pyarrow.types
+    if isinstance(column, pyarrow.ChunkedArray):
+        column = column.combine_chunks()
+    if types.is_dictionary(kind):
+        parts = [column.indices, column.dictionary]
+    elif types.is_struct(kind):
+        parts = [column.is_null(), *column.flatten()]
+    elif hasattr(column, "value_lengths") and not types.is_map(kind):
+        parts = [column.value_lengths(), column.flatten()]
+    elif types.is_temporal(kind) and not types.is_interval(kind):
+        parts = [column.view(f"int{kind.bit_width}")]
+    elif kind.num_fields or isinstance(kind, pyarrow.BaseExtensionType):
+        raise ValueError(f"the Arrow type {kind} is not supported; cast that column")
+    else:
+        return _digest_rows(column, type(column).to_pylist)
+    return [*map(_read_arrow_values, parts)]
+
+
+_ARRAY_READERS: Final[dict[str, Callable[[Any], object]]] = {
+    "numpy:ndarray": _read_array,
+    "polars:DataFrame": _read_polars_frame,
+    "polars:Series": _read_polars_series,
+    "pyarrow:RecordBatch": _read_arrow_table,
+    "pyarrow:Table": _read_arrow_table,
+}
