@@ -23,6 +23,7 @@ PREVIOUS_RELEASE = "f569fa0"
 SECRET = "the first secret of the shop"
 SECONDS_AFTER_LAST_STEP = 3
 HARMS_SHOWN = 4
+SLOW_CALL_SECONDS = 0.5
 WARNING = re.compile(
     r"^@([\d.]+) (?:WARNING|ERROR|CRITICAL) (.*)|^(Traceback.*)", re.MULTILINE
 )
@@ -36,6 +37,15 @@ class Options(NamedTuple):
     on_redis: bool = False
     logs: Path | None = None
     """Where to keep the hosts' logs."""
+
+
+def describe_cache_times(times: list[tuple[float, str]]) -> str:
+    seconds, (longest, where) = [each for each, _ in times], max(times)
+    slow = sum(each > SLOW_CALL_SECONDS for each in seconds)
+    return (
+        f"{sum(seconds):.2f} s in {len(times)} cache calls, {slow} over "
+        f"{SLOW_CALL_SECONDS} s; longest {longest:.2f} s ({where})"
+    )
 
 
 class Day:
@@ -123,6 +133,8 @@ class Day:
         if stops := self.record.stops.get(number):
             facts.append(f"stops {', '.join(f'{each:.1f}' for each in stops)} s")
         lines = [f"  {number:2} {self.titles[number]:24} {'; '.join(facts)}"]
+        if times := self.record.cache_times.get(number):
+            lines.append(f"       {describe_cache_times(times)}")
         harms = [text for step, text in self.record.harms if step == number]
         lines += [f"       harm: {text}" for text in harms[:HARMS_SHOWN]]
         if len(harms) > HARMS_SHOWN:

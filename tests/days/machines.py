@@ -121,6 +121,7 @@ class Process:
             "PYTHONPATH": f"{package}:{SITE}",
             "DAY_ENVIRONMENT": f"{self.stem}.json",
             "DAY_HEALTH": f"{self.stem}.healthy",
+            "DAY_IMPORT_SECONDS": str(centre.setup.import_seconds),
             "DAY_QUEUE": str(centre.folder / "queue"),
         }
         command = [sys.executable, "-m", *self.build_arguments()]
@@ -201,6 +202,9 @@ class TaskWorker(Process):
 
 
 class WebServer(Process):
+    on_answer: Callable[[dict[str, Any]], None]
+    """Sees each page's answer. The site sets it when it starts the server."""
+
     def build_arguments(self):
         setup = self.machine.centre.setup
         common = setup.server, f"--workers={setup.workers}"
@@ -241,7 +245,8 @@ class WebServer(Process):
             with connection.getresponse() as response:
                 if response.status != 200:
                     raise HTTPException(f"status {response.status}")
-                return unpack(json.load(response))
+                self.on_answer(answer := json.load(response))
+                return unpack(answer)
 
     def is_healthy(self) -> bool:
         self.check_running()

@@ -15,11 +15,13 @@ import math
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from subprocess import TimeoutExpired
+from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from tests.days.machines import (
@@ -36,6 +38,16 @@ from tests.days.visitors import Balancer, Record, Visitor, do_servers_agree
 
 GRACE_SECONDS = 40
 QUIET_SECONDS = 15
+
+Item = TypeVar("Item")
+
+
+def stagger(items: Iterable[Item], gap_ms: int) -> Iterator[Item]:
+    """Yield the items, with a pause before each but the first."""
+    for number, item in enumerate(items):
+        if number:
+            time.sleep(gap_ms / 1000)
+        yield item
 
 
 class Config(NamedTuple):
@@ -76,26 +88,32 @@ class Site:
         }
         return {f"MESHCACHE_{name}": text for name, text in settings.items() if text}
 
-    def start(self, *places: tuple[type[Process], Machine]) -> list[Process]:
-        """Start servers together. Each gets traffic once it is healthy."""
-        started = [
-            kind(machine, self.config.package, self.build_settings(machine))
-            for kind, machine in places
-        ]
-        self.servers += started
+    def _launch(self, kind: type[Process], machine: Machine) -> Process:
+        server = kind(machine, self.config.package, self.build_settings(machine))
+        if isinstance(server, WebServer):
+            server.on_answer = partial(self.record.add_cache_times, "page")
+        self.servers.append(server)
         self.servers.sort(key=lambda each: each.machine.number)
-        for server in self.servers:
-            server.machine.has_met_another |= not self.is_one_host
-        waiting = list(started)
+        for each in self.servers:
+            each.machine.has_met_another |= not self.is_one_host
+        return server
 
-        def admit_healthy():
-            for server in [each for each in waiting if each.is_healthy()]:
-                waiting.remove(server)
-                if isinstance(server, WebServer):
-                    self.balancer.add(server)
-            return not waiting
+    def _admit(self, server: Process) -> None:
+        wait_until(server.is_healthy, "a health check")
+        if isinstance(server, WebServer):
+            self.balancer.add(server)
 
-        wait_until(admit_healthy, "a health check")
+    def start(self, *places: tuple[type[Process], Machine]) -> list[Process]:
+        """Start servers with the story's gaps. Each gets traffic once it is healthy."""
+        setup, started, checks = self.centre.setup, [], []
+        ordered = places if setup.start_order == "same" else places[::-1]
+        # A health check blocks while the application loads, and must delay no other.
+        with ThreadPoolExecutor(len(places)) as pool:
+            for place in stagger(ordered, setup.start_gap_ms):
+                started.append(server := self._launch(*place))
+                checks.append(pool.submit(self._admit, server))
+        for check in checks:
+            check.result()
         return started
 
     def start_again(self, *servers: Process) -> list[Process]:
@@ -107,22 +125,28 @@ class Site:
             self.start(*places)
             wait_until(lambda: do_servers_agree(self.web_servers), "a new cluster")
 
+    def _await_exit(self, server: Process) -> None:
+        began = time.monotonic()
+        try:
+            server.process.wait(GRACE_SECONDS)
+        except TimeoutExpired:
+            self.record.add_harm(f"a stop took over {GRACE_SECONDS} s")
+            server.kill()
+        self.record.stops[self.record.step].append(time.monotonic() - began)
+
     def stop(self, *servers: Process) -> None:
-        self.balancer.drain(*servers)
-        began, running = time.monotonic(), list(servers)
-        for server in servers:
-            self.servers.remove(server)
-            server.signal(signal.SIGTERM)
-        while running:
-            time.sleep(0.05)
-            seconds = time.monotonic() - began
-            if seconds > GRACE_SECONDS:
-                self.record.add_harm(f"a stop took over {GRACE_SECONDS} s")
-                for server in running:
-                    server.kill()
-            for server in [each for each in running if each.has_ended()]:
-                running.remove(server)
-                self.record.stops[self.record.step].append(seconds)
+        """Stop servers with the story's gaps. Each has traffic until its turn."""
+        gap_ms, exits = self.centre.setup.signal_gap_ms, []
+        if not gap_ms:
+            self.balancer.drain(*servers)
+        with ThreadPoolExecutor(len(servers)) as pool:
+            for server in stagger(servers, gap_ms):
+                self.balancer.drain(server)
+                self.servers.remove(server)
+                server.signal(signal.SIGTERM)
+                exits.append(pool.submit(self._await_exit, server))
+        for each in exits:
+            each.result()
 
     def kill(self, server: Process, *, is_silent: bool = False) -> None:
         """Kill a server between two requests, so that no write is left half done."""
@@ -142,9 +166,9 @@ class Site:
         return self.start_again(*servers)
 
     def reload(self) -> None:
-        """Reload all web servers at once, and restart the task workers."""
+        """Reload the web servers with the story's gaps; restart the task workers."""
         old = {server: set(server.list_workers()) for server in self.web_servers}
-        for server in old:
+        for server in stagger(old, self.centre.setup.signal_gap_ms):
             server.configure(self.build_settings(server.machine))
             server.signal(signal.SIGHUP)
         wait_until(
@@ -171,13 +195,17 @@ class Site:
 
     def run_job(self, machine: Machine, calls) -> list[dict]:
         job = Job(calls, machine, self.config.package, self.build_settings(machine))
-        return job.collect_answers()
+        answers = job.collect_answers()
+        self.record.add_cache_times("job", *answers)
+        return answers
 
     def run_task(self, calls) -> list[dict]:
         result = self.centre.folder / f"task{next(self.centre.serials)}"
         self.web_servers[0].call("enqueue", calls, str(result))
         wait_until(result.exists, "a task")
-        return json.loads(result.read_text())
+        answers = json.loads(result.read_text())
+        self.record.add_cache_times("task", *answers)
+        return answers
 
     def run_pages(self, calls) -> list[dict]:
         answers = []
@@ -292,7 +320,7 @@ class Operator:
         self._site.roll_out("restart")
 
     def restart_all(self) -> None:
-        """Stop all servers together, and start them together."""
+        """Stop all servers, and start them once the last has exited."""
         self._site.restart(*self._site.servers)
 
     def replace(self) -> None:

@@ -10,7 +10,7 @@ Each step is a method of `operations.Operator`. A number picks a host, from 0.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import NamedTuple
 
 OPERATIONS_PER_DAY = 4
@@ -35,6 +35,13 @@ class Setup:
     tasks: int = 0
     """Celery workers, each on a machine or in a container of its own."""
     release: str = "current"
+    signal_gap_ms: int = 0
+    """The time between the signals to servers that stop or reload together."""
+    start_gap_ms: int = 0
+    start_order: str = "same"
+    """Whether servers start in the order in which they were told to stop."""
+    import_seconds: int = 0
+    """How much longer the application takes to import, in workers and in jobs."""
 
     def __post_init__(self):
         for name, allowed in CHOICES.items():
@@ -72,6 +79,10 @@ CHOICES = {
     "store": ("memory", "disk"),
     "tasks": (0, 1),
     "release": ("current", "previous"),
+    "signal_gap_ms": (0, 50, 300, 1500, 5000),
+    "start_gap_ms": (0, 300, 1500, 4000),
+    "start_order": ("same", "reverse"),
+    "import_seconds": (0, 6),
 }
 
 
@@ -131,6 +142,12 @@ def generate_setup(chance: random.Random) -> Setup:
         if chosen["seeds"] == "list":
             chosen["spare"] = pick(CHOICES["spare"])
     return Setup(**chosen)
+
+
+def add_timing(setup: Setup, chance: random.Random) -> Setup:
+    names = "signal_gap_ms", "start_gap_ms", "start_order"
+    chosen = {name: chance.choice(CHOICES[name]) for name in names}
+    return replace(setup, **chosen, import_seconds=chance.choice([0] * 3 + [6]))
 
 
 class _Author:
@@ -222,4 +239,4 @@ def generate_story(seed: int) -> Story:
     while sum(step.name not in quiet for step in author.steps) < OPERATIONS_PER_DAY:
         weights = author.weigh_operations()
         author.add_operation(*chance.choices(list(weights), list(weights.values())))
-    return Story(setup, tuple(author.steps))
+    return Story(add_timing(setup, chance), tuple(author.steps))

@@ -6,9 +6,10 @@ import time
 
 import pytest
 
+from tests.days.day import describe_cache_times
 from tests.days.machines import PageError
 from tests.days.operations import STEPS
-from tests.days.stories import generate_story, parse_story
+from tests.days.stories import CHOICES, generate_story, parse_story
 from tests.days.visitors import Record, Visitor
 
 SEEDS = range(1, 61)
@@ -22,6 +23,24 @@ def test_a_story_can_be_repeated_from_its_seed_or_its_text():
 def test_sixty_days_contain_every_step():
     names = {step.name for seed in SEEDS for step in generate_story(seed).steps}
     assert STEPS.keys() == names
+
+
+@pytest.mark.parametrize(
+    "name", ["signal_gap_ms", "start_gap_ms", "start_order", "import_seconds"]
+)
+def test_sixty_days_give_several_hosts_every_timing(name):
+    setups = [generate_story(seed).setup for seed in SEEDS]
+    found = {getattr(each, name) for each in setups if each.hosts > 1}
+    assert set(CHOICES[name]) == found
+
+
+def test_the_report_has_the_time_inside_cache_calls():
+    record = Record()
+    record.add_cache_times("page", {"cache_time": [0.25, "count"]}, {"result": None})
+    record.add_cache_times("job", {"error": "late", "cache_time": [2, "log_out"]})
+
+    expected = "2.25 s in 2 cache calls, 1 over 0.5 s; longest 2.00 s (job log_out)"
+    assert expected == describe_cache_times(record.cache_times[0])
 
 
 class Shop:

@@ -35,6 +35,8 @@ class Record:
         self.step = 0
         self.harms: list[tuple[int, str]] = []
         self.slowest_pages: dict[int, float] = defaultdict(float)
+        self.cache_times: dict[int, list[tuple[float, str]]] = defaultdict(list)
+        """The seconds inside cache calls, without the wait for a worker, and where."""
         self.stops: dict[int, list[float]] = defaultdict(list)
         self.checked: Counter[str] = Counter()
         self.lossy_until = -math.inf
@@ -44,6 +46,11 @@ class Record:
 
     def add_harm(self, text: str) -> None:
         self.harms.append((self.step, text))
+
+    def add_cache_times(self, caller: str, *answers: dict[str, Any]) -> None:
+        """Note the times that the site has measured, for the step in which they end."""
+        for seconds, name in filter(None, (each.get("cache_time") for each in answers)):
+            self.cache_times[self.step].append((seconds, f"{caller} {name}"))
 
 
 class Balancer:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from functools import cache
 from pathlib import Path
 
@@ -131,10 +132,14 @@ PAGES = {
 
 
 def run_call(name, *arguments):
+    began = time.monotonic()
     try:
-        return {"result": PAGES[name](*arguments)}
+        answer = {"result": PAGES[name](*arguments)}
     except Exception as error:  # noqa: BLE001 - the visitor judges it
-        return {"error": f"{type(error).__name__}: {error}"}
+        answer = {"error": f"{type(error).__name__}: {error}"}
+    if PAGES[name] not in {enqueue, check_health}:
+        answer["cache_time"] = time.monotonic() - began, name
+    return answer
 
 
 def serve_page(request, name):
@@ -169,6 +174,7 @@ settings.configure(
     },
 )
 django.setup()
+time.sleep(float(os.environ["DAY_IMPORT_SECONDS"]))
 wsgi, asgi = WSGIHandler(), ASGIHandler()
 
 if __name__ == "__main__":
