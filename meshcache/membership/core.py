@@ -201,10 +201,10 @@ class Core:
         ack = Ack(seq, roster.me, subject, roster.checksum, updates)
         self.out.append(Reply(route, ack))
 
-    def ping_address(self, address: str, *, is_guess: bool = False) -> None:
-        """Ping whichever node listens at *address*; see `Ping` for a guess."""
+    def ping_address(self, address: str) -> None:
+        """Ping whichever node listens at *address*."""
         seq = self.expect_answer(address)
-        self.send_ping(address, seq, b"", int(is_guess), self.draw_updates())
+        self.send_ping(address, seq, b"", 0, self.draw_updates())
 
     def expect_answer(self, address: str) -> int:
         """Return an unguessable sequence number; its ack verifies the address."""

@@ -370,9 +370,9 @@ class Swim:
             self._view.prove_dead(node_id, epoch)
         return self._effects()
 
-    def retry_seeds(self, member: Member, now: float, port: int = 0) -> None:
+    def retry_seeds(self, member: Member, now: float) -> None:
         """Contact the seeds of a member that has gone; see `Seeds.retry`."""
-        self._seeds.retry(member, now, port)
+        self._seeds.retry(member, now)
 
     def expire_unlinked(self, node_id: NodeId, now: float) -> None:
         """Let the next tick declare a suspect dead, if its connection is lost."""
@@ -536,7 +536,7 @@ class Swim:
                 self._seeds.handle_ack(address, core.now)
                 continue
             core.counters.seed_contacts += 1
-            core.ping_address(address, is_guess=self._seeds.is_guessed(address))
+            core.ping_address(address)
 
     def _is_left_to_siblings(self, seed: str) -> bool:
         """Return whether this node has just heard of other hosts without that seed."""

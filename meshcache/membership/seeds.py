@@ -15,9 +15,6 @@ from meshcache.model import Member, NodeId
 MAX_SEEDS: Final = 256
 """Discovery may return thousands of addresses, and any few are enough."""
 
-GUESS_SECONDS: Final = 40.0
-"""For a host to restart. The last attempt stays queued for about `link_idle` more."""
-
 _FIRST_RETRY: Final = 0.25
 _ALONE_RETRY: Final = 1.0
 _SPREAD: Final = 0.1
@@ -32,22 +29,11 @@ class Seeds:
             differ, as when it has taken over the fixed port of its host.
     """
 
-    __slots__ = (
-        "_deadline",
-        "_guessed_until",
-        "_interval",
-        "_listed",
-        "_next",
-        "_retry",
-        "_rng",
-        "responders",
-    )
+    __slots__ = ("_deadline", "_interval", "_next", "_retry", "_rng", "responders")
 
     def __init__(self, interval: float, rng: random.Random) -> None:
         self._interval = interval
         self._rng = rng
-        self._listed: list[str] = []
-        self._guessed_until: dict[str, float] = {}
         self._next: dict[str, float] = {}
         self._retry: dict[str, float] = {}
         self._deadline: float | None = None
@@ -58,9 +44,7 @@ class Seeds:
     ) -> None:
         """Replace the seeds. New ones are due at once, or just after the *first*."""
         known = self._next
-        self._listed = list(dict.fromkeys(addresses))[:MAX_SEEDS]
-        self._guessed_until = {a: t for a, t in self._guessed_until.items() if t > now}
-        wanted = [*self._listed, *self._guessed_until]
+        wanted = list(dict.fromkeys(addresses))[:MAX_SEEDS]
         later = now + _FIRST_RETRY if first else now
         self._next = {a: known.get(a, now if a in first else later) for a in wanted}
         self._retry = {
@@ -73,8 +57,6 @@ class Seeds:
         """Return the addresses to contact now, and schedule their next attempts."""
         if self._deadline is None or now < self._deadline:
             return []
-        if any(until <= now for until in self._guessed_until.values()):
-            self.replace(self._listed, now)
         due = [address for address, at in self._next.items() if at <= now]
         for address in due:
             delay = min(self._retry[address], self._interval)
@@ -90,25 +72,15 @@ class Seeds:
             self._retry[address] = self._interval
             self._plan(address, now, self._interval)
 
-    def retry(self, member: Member, now: float, port: int = 0) -> None:
-        """Contact the seeds that have led to *member*, or may, as if they were new.
-
-        A *port* of its machine counts as a seed for `GUESS_SECONDS`.
-        """
+    def retry(self, member: Member, now: float) -> None:
+        """Contact the seeds that have led to *member*, or may, as if they were new."""
         machine = member.address.rpartition(":")[0]
-        if port and len(self._guessed_until) < MAX_SEEDS:
-            self._guessed_until[f"{machine}:{port}"] = now + GUESS_SECONDS
-            self.replace(self._listed, now)
         for address in self._retry:
             has_answered = self.responders.get(address) == member.node_id
             if has_answered or address.rpartition(":")[0] == machine:
                 self._retry[address] = _FIRST_RETRY
                 if self._next[address] > now + _FIRST_RETRY:
                     self._plan(address, now, _FIRST_RETRY)
-
-    def is_guessed(self, address: str) -> bool:
-        """Return whether only `retry` has made *address* a seed."""
-        return address in self._guessed_until and address not in self._listed
 
     def deadline(self) -> float | None:
         """Return when the next address is due."""

@@ -1,4 +1,4 @@
-"""Hosts find each other again while their seeds cannot be resolved."""
+"""Deployments that no seed connects stay apart."""
 
 from __future__ import annotations
 
@@ -14,35 +14,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8"),
 ]
-
-
-def test_a_host_that_was_never_listed_restarts_while_the_name_server_is_down(
-    make_node, tmp_path_factory, until
-):
-    port, is_down = find_free_port(), False
-
-    def look_up():
-        if is_down:
-            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure")
-        return [f"127.0.0.2:{port}"]
-
-    def start(number):
-        return make_node(
-            bind=f"127.0.0.{number}:{port}",
-            seeds=look_up,
-            secret="a secret for two hosts",
-            runtime_dir=tmp_path_factory.mktemp("host"),
-        )
-
-    stays, restarts = start(2), start(3)
-    until(lambda: all(n.wait_ready(peers=1).settled for n in (stays, restarts)))
-    sessions = dict.fromkeys(range(100), "logged in")
-    stays.cache("sessions").set_many(sessions)
-
-    is_down = True
-    restarts.stop()
-
-    assert sessions == start(3).cache("sessions").get_many(sessions)
 
 
 def test_a_job_that_exits_does_not_lead_to_another_cluster_on_its_machine(
@@ -73,16 +44,18 @@ def test_a_job_that_exits_does_not_lead_to_another_cluster_on_its_machine(
     assert None is green.cache("pages").get("home")
 
 
-@pytest.mark.parametrize("lookup_seconds", [0.0, 0.2])
 def test_another_deployment_at_the_address_of_a_stopped_host_stays_apart(
-    make_node, tmp_path_factory, until, lookup_seconds
+    make_node, tmp_path_factory, until
 ):
     port = find_free_port()
+
+    def fail():
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure")
 
     def start(number, seed):
         return make_node(
             bind=f"127.0.0.{number}:{port}",
-            seeds=lambda: time.sleep(lookup_seconds) or [f"127.0.0.{seed}:{port}"],
+            seeds=lambda: [f"127.0.0.{seed}:{port}"] if seed else fail(),
             secret="a secret for two deployments",
             runtime_dir=tmp_path_factory.mktemp("host"),
         )
@@ -92,10 +65,8 @@ def test_another_deployment_at_the_address_of_a_stopped_host_stays_apart(
     blue.cache("c").set("colour", "blue")
     stops.stop()
 
-    green = start(3, seed=3)
-    counters = blue._runtime._engine.swim.counters
-    enough = counters.seed_contacts + 2
-    until(lambda: counters.seed_contacts >= enough or len(green.members()) > 1, 30)
+    green = start(3, seed=None)
+    time.sleep(2)  # A lone host contacts its seeds every second.
 
-    assert green.cache("c").get("colour") is None
+    assert green.cache("c", outage_timeout=0).get("colour") is None
     assert 1 == len(green.members())

@@ -3,7 +3,7 @@ from __future__ import annotations
 import random
 from itertools import pairwise
 
-from meshcache.membership.seeds import GUESS_SECONDS, MAX_SEEDS, Seeds
+from meshcache.membership.seeds import MAX_SEEDS, Seeds
 from meshcache.model import Member, NodeId, State
 
 
@@ -85,15 +85,3 @@ def test_only_the_seeds_on_the_machine_of_a_member_that_has_gone_are_due_early()
     seeds.retry(gone, 1.0)
 
     assert ["10.0.0.2:7946"] == seeds.due(2.0, alone=False)
-
-
-def test_the_port_of_a_host_that_has_gone_is_a_seed_for_a_while():
-    seeds = Seeds(15.0, random.Random(1))
-    gone = Member(NodeId(bytes(16)), 1, 0, State.LEFT, "10.0.0.2:17950", "", "pod", 0)
-
-    seeds.retry(gone, 0.0, 7946)
-    seeds.replace([], 0.0)
-
-    assert ["10.0.0.2:7946"] == seeds.due(0.0, alone=False)
-    assert 15 < contacts(seeds, 600.0, alone=False)[-1] < GUESS_SECONDS
-    assert seeds.deadline() is None

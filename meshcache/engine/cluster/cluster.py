@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, final, get_args
 
-from meshcache.config.seed import is_numeric
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
 from meshcache.engine.cluster.calm import Calm
@@ -46,9 +45,6 @@ KNOWN_TO_ALL_NS: Final = 5 * 10**9
 
 FEW_HOSTS: Final = 8
 """Among more hosts, some node is always about to contact each seed."""
-
-LOOKUP_SECONDS: Final = 0.5
-"""The time that a name server which works needs for the first lookup of the seeds."""
 
 
 def is_dispensable(me: Member, staying: list[Member], wall_ns: int) -> bool:
@@ -214,12 +210,7 @@ class Cluster:
     def _receive_control(self, route: Route, received: Control) -> None:
         context = self._context
         if isinstance(received, Ping) and not received.target and received.target_epoch:
-            # The sender has guessed this address, and may be of another deployment.
-            if self.joining.has_seeds:
-                return
-            if context.now < (due := context.started_at + LOOKUP_SECONDS):
-                context.timers.at(due, lambda _: self._receive_control(route, received))
-                return
+            return  # Release 0.8 has guessed this address, perhaps of another cluster.
         message = self._releases.apply(received, context.out)
         if message is None:
             return
@@ -300,18 +291,13 @@ class Cluster:
         """Contact the seeds of a host whose last known node has gone.
 
         That node may not have named its siblings yet. Or the host restarts while its
-        name server is down, and cannot find the others by itself. The last answer that
-        this node has had may not list it yet, so its port is taken to be this host's.
-        A mere client never had that port, so another cluster may be using it.
+        name server is down, and cannot find the others by itself.
         """
-        config, me = self._context.config, self._context.me
+        me = self._context.me
         others = self.peers.host_ids.keys() - {me.host_id}
         is_last = gone.host_id not in {me.host_id, *others}
         if not others or (is_last and len(others) <= FEW_HOSTS):
-            was_owner = is_last and self._store.backups.find_row(gone.store) is not None
-            may_be_unlisted = was_owner and not all(map(is_numeric, config.seeds))
-            port = config.bind_address.port if may_be_unlisted else 0
-            self.swim.retry_seeds(gone, self._context.now, port)
+            self.swim.retry_seeds(gone, self._context.now)
 
     def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:
         self.upstreams.lose_peer(peer, left=left)

@@ -90,11 +90,6 @@ class Joining:
         """Whether this host has yet to judge its old entries. Thread-safe."""
         return bool(self._shared.is_restarting)
 
-    @property
-    def has_seeds(self) -> bool:
-        """Whether the lookup of every seed has finished."""
-        return self._resolved
-
     def expect(self, addresses: set[str], *, resolved: bool = True) -> None:
         """Set the addresses of other hosts, and whether all seeds are resolved."""
         known, now = self._dialled_at, self._context.now
