@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple, NewType
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 
-REVISION: Final = 6
+REVISION: Final = 7
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
 OLDEST_REVISION: Final = 5
 """The revision of release 0.6. Members that announce an earlier one are refused.
@@ -18,6 +18,7 @@ It never stands for a feature. Each feature has a named check with its own numbe
 """
 
 _POSTING_REVISION: Final = 6
+_EMPTIED_REVISION: Final = 7
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
@@ -91,6 +92,15 @@ class ProcessKind(Enum):
     SCRIPT = "it has only used a cache, and may be a shell or a job"
     LOADING = "a server is loading the application in it, to serve it later"
     SERVING = "it takes requests or tasks, or has asked for a node"
+
+
+def rank_process(kind: ProcessKind, *, is_in_server: bool) -> int:
+    """Return 3 for a server's process, 2 for another that serves, and 1 for a script.
+
+    A store records the highest rank that has held its keys, which is the application's.
+    A process of a lower rank is a *job* there, even if it calls `start`.
+    """
+    return 3 if is_in_server else 1 + (kind is not ProcessKind.SCRIPT)
 
 
 class PortState(Enum):
@@ -184,6 +194,11 @@ class Member(NamedTuple):
     def routable(self) -> bool:
         """Whether this member can own partitions. Suspected members still can."""
         return self.state <= State.SUSPECT and self.weight > 0
+
+
+def knows_host_emptied(member: Member) -> bool:
+    """Return whether a member's release has the message `HostEmptied`."""
+    return member.revision >= _EMPTIED_REVISION
 
 
 def host_id_of(store: int) -> bytes:

@@ -22,8 +22,7 @@ import random
 import sys
 import time
 from array import array
-from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from enum import Flag, auto
 from mmap import mmap
 from pathlib import Path
@@ -53,6 +52,7 @@ from meshcache.host.founding import (
     create_files,
     discard_files,
     draw_store_id,
+    find_emptied,
     reuse_files,
 )
 from meshcache.host.leftovers import absorb_leftovers
@@ -94,6 +94,7 @@ from meshcache.store.recovery.restart import (
     can_outlast_reboot,
     prepare_restart,
     remove_queued_keys,
+    succeed_emptied,
 )
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Segment, format_segment
@@ -565,6 +566,9 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
         return _open_files(path, locks, request, founder=False)
     if Access.REUSE not in request.access:
         raise ValueError("no process is using this store")
+    emptied = find_emptied(path)
+    if emptied is not None and Access.CREATE not in request.access:
+        raise ValueError("this host has handed its entries over")
     try:
         if (handle := _reuse(path, locks, request)) is not None:
             return handle
@@ -573,7 +577,10 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
     if Access.CREATE not in request.access:
         raise ValueError("this host has no store")
     create_files(path, request.size)
-    return _open_files(path, locks, request, founder=True)
+    handle = _open_files(path, locks, request, founder=True)
+    if emptied is not None:
+        succeed_emptied(handle.store.shared, emptied, monotonic())
+    return handle
 
 
 def _reuse(path: Path, locks: Locks, request: _Request) -> StoreHandle | None:
@@ -662,12 +669,20 @@ def remove_idle_stores(user: Path, *, now: float | None = None) -> list[Path]:
     return removed
 
 
-def remove_superseded_stores(paths: Iterable[Path], reason: str) -> None:
-    """Remove those of some stores that no process uses, and warn of their entries."""
-    for path in paths:
-        with _guard, suppress(OSError, ValueError):
-            if path not in _handles:
-                remove_if_unused(path, NEVER, reason)
+def remove_superseded_store(path: Path, reason: str) -> None:
+    """Remove a store if no process uses it, and warn of its entries."""
+    with _guard, suppress(OSError, ValueError):
+        if path not in _handles:
+            remove_if_unused(path, NEVER, reason)
+
+
+def is_unused(path: Path) -> bool:
+    """Return whether a store exists that no process uses."""
+    with _guard, suppress(OSError, ValueError):
+        if path not in _handles:
+            with closing(open_locks(path)) as locks:
+                return not locks.has_users()
+    return False
 
 
 def _describe_error(error: Exception) -> str:

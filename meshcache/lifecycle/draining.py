@@ -174,6 +174,7 @@ class Drainer:
                 yield POLL_INTERVAL
         finally:
             ledger.cutoff = 0
+        self._runtime.end_handover()
         if notice.is_final:
             self._warn_of_lost_entries(machine, monotonic() - began)
         return max(machine.partitions_left, ledger.cut_partitions)

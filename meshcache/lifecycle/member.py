@@ -30,12 +30,12 @@ from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.lifecycle.discovery import DiscoveryThread
 from meshcache.lifecycle.driver import Driver
 from meshcache.lifecycle.sandbox import check_sandbox
-from meshcache.lifecycle.servers.workers import watcher
+from meshcache.lifecycle.servers.workers import is_in_server, watcher
 from meshcache.lifecycle.sockets import close_inherited
-from meshcache.lifecycle.stores import open_host_store, remove_stores_of_other_secrets
+from meshcache.lifecycle.stores import open_host_store, supersede_other_secrets
 from meshcache.lifecycle.wallclock import WallClock
 from meshcache.logs import Logger, defer_logs
-from meshcache.model import Member, PortState, ProcessKind, State
+from meshcache.model import Member, PortState, ProcessKind, State, rank_process
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.runtime import (
     DEADLINE_GRACE,
@@ -76,7 +76,7 @@ class ClusterRunner(Runner):
         self.needs_housekeeping: Callable[[], bool] = lambda: False
         self._urgency_check_at = 0.0
         self._config = config
-        self._kind = kind
+        self._kind, self._rank = kind, rank_process(kind, is_in_server=is_in_server())
         self._on_event = on_event
         self._starting = ChangeNotifier()
         self._startup: BaseException | None = None
@@ -186,6 +186,7 @@ class ClusterRunner(Runner):
             founder=handle.founder,
             kind=self._kind if config.seeds else ProcessKind.SERVING,
             expecting=config.directory or bool(config.seeds),
+            rank=self._rank,
             is_real_time=True,
         )
         self.runtime = Runtime(
@@ -310,14 +311,15 @@ class ClusterRunner(Runner):
         return is_thorough and any(map(has_cap, runtime.store.headers))
 
     def _supersede_stores(self) -> None:
-        """Remove the stores of other secrets, unless this script has only read.
+        """Deal with the stores of other secrets, unless this script has only read.
 
         A worker counts as a script while it may still lack the application's secret.
         The first call of a memoized function writes a record, so it is not a read.
         """
         serves = self._kind is not ProcessKind.SCRIPT and not watcher.is_guessing
         if self._handle.path and (serves or self._has_written()):
-            remove_stores_of_other_secrets(self._config.cluster, self._handle.path)
+            cluster, path = self._config.cluster, self._handle.path
+            supersede_other_secrets(cluster, path, self._rank if serves else 0)
 
     def _check_store(self, *, is_thorough: bool) -> None:
         """Restart the node if it can no longer use its store."""

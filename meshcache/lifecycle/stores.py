@@ -19,16 +19,17 @@ from meshcache.clock import read_wall_time
 from meshcache.config import Config
 from meshcache.config.capacity import DefaultSize
 from meshcache.config.runtime_dir import directory_path, is_secure
-from meshcache.host.discards import OTHER_KEY
+from meshcache.host.discards import OTHER_KEY, count_entries
 from meshcache.host.files import map_existing
 from meshcache.host.stores import (
     Access,
     StoreHandle,
     StoreUnavailable,
+    is_unused,
     open_private_store,
     open_store,
     remove_idle_stores,
-    remove_superseded_stores,
+    remove_superseded_store,
 )
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
@@ -194,10 +195,12 @@ def label_store(folder: Path, names: Sequence[str]) -> None:
         _write_label(folder, names[0])
 
 
-def remove_stores_of_other_secrets(cluster: str, folder: Path) -> None:
-    """Remove a cluster's unused stores but the one in *folder*.
+def supersede_other_secrets(cluster: str, folder: Path, rank: int) -> None:
+    """Remove a cluster's unused stores but the one in *folder*, or warn of them.
 
-    They miss every invalidation from now on, so a rollback must not find them.
+    They miss every invalidation from now on, so a rollback should not find them. But a
+    process of a lower *rank* than a store's is a job that lacks the secret, and under
+    the default name, another secret is likely to be another application's.
     """
     name = re.escape(directory_path(cluster, "/", os.environ).name)
     pattern = re.compile(rf"{name}(%40[0-9a-f]{{16}}\+*)?\.[0-9]+")
@@ -206,7 +209,26 @@ def remove_stores_of_other_secrets(cluster: str, folder: Path) -> None:
         others = (
             each for each in map(folder.with_name, names) if each.stem != folder.stem
         )
-        remove_superseded_stores(filter(is_secure, others), OTHER_KEY)
+        for other in filter(is_secure, others):
+            needed = max(_read_word(other, SharedHeader.RANK), 1)
+            if cluster != "default" and rank >= needed:
+                remove_superseded_store(other, OTHER_KEY)
+            elif other not in _warned_stores and is_unused(other):
+                _warned_stores.add(other)
+                _warn_of_other_secret(other)
+
+
+def _warn_of_other_secret(folder: Path) -> None:
+    if entries := count_entries(folder):
+        _log.warning(
+            "The store %s has about %d entries of this cluster under another secret, "
+            "and misses this process's invalidations. If this is a job, give it the "
+            "application's secret. If the secret has changed, remove that directory, "
+            "or a rollback would serve old values. If these are two applications, "
+            "give each its own cluster name.",
+            folder,
+            entries,
+        )
 
 
 def _list_labels(parent: Path) -> dict[Path, str]:
@@ -220,11 +242,15 @@ def _list_labels(parent: Path) -> dict[Path, str]:
 
 def _read_last_use(folder: Path) -> tuple[int, int]:
     """Return the second of a store's last heartbeat, and when it was last entered."""
-    try:
-        header = memoryview(map_existing(folder / "shared"))[:PAGE].cast("Q")
-        return header[SharedHeader.LIVED], folder.stat().st_mtime_ns
-    except (OSError, ValueError, TypeError, IndexError):
-        return 0, 0
+    with suppress(OSError):
+        return _read_word(folder, SharedHeader.LIVED), folder.stat().st_mtime_ns
+    return 0, 0
+
+
+def _read_word(folder: Path, word: int) -> int:
+    with suppress(OSError, ValueError, TypeError, IndexError):
+        return memoryview(map_existing(folder / "shared"))[:PAGE].cast("Q")[word]
+    return 0
 
 
 def _write_label(folder: Path, name: str) -> None:

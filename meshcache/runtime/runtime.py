@@ -528,6 +528,10 @@ class Runtime:
         """Announce weight 0. The host drains once all its nodes have done so."""
         self._driver.post(Engine.retire)
 
+    def end_handover(self) -> None:
+        """Tell the other hosts if this one keeps nothing."""
+        self._driver.post(Engine.end_handover)
+
     def end_probation(self) -> None:
         """Make the node take partitions, and wait until it has; see `Probation`."""
         probation = self._engine.probation

@@ -153,6 +153,10 @@ class SharedHeader:
     CLOSED_UNTIL: Final = 128  # 121 words; see closures.py.
     PRESSURE: Final = 252  # Three words; see host/resize.py.
     RESERVATIONS: Final = 256  # Three words for each; see reserves.py.
+    RANK: Final = 448  # See `Shared`, for these four. Release 0.8 leaves them alone.
+    EMPTIED_AT: Final = 449
+    RESUMED_AT: Final = 450
+    UNREPLACED: Final = 451
 
 
 PROCESSES_AT: Final = PAGE

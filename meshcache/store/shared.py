@@ -97,6 +97,14 @@ class Shared:
     If so, it is the millisecond at which its first process began to wait. A rebuilt
     store, and one of release 0.7, have 1 until they are opened.
     """
+    resumed_at_ms = SharedWord[int](SharedHeader.RESUMED_AT)
+    """When the application, rather than a job, last began to wait in a restart."""
+    emptied_at_ms = SharedWord[int](SharedHeader.EMPTIED_AT)
+    """When an earlier store handed everything over, until its takers are back; or 0."""
+    is_unreplaced = SharedWord[int](SharedHeader.UNREPLACED)
+    """Whether no other host has served the partitions that are dormant here."""
+    rank = SharedWord[int](SharedHeader.RANK)
+    """The highest `rank_process` of those that have held keys here."""
     tag_version = SharedWord[int](SharedHeader.TAGGED)
     clear_version = SharedWord[int](SharedHeader.CLEARED)
     """The versions from which no tag invalidation, and no clear, covers an entry."""

@@ -223,6 +223,15 @@ class Standing(NamedTuple):
     lost_ms: U64
 
 
+class HostEmptied(NamedTuple):
+    """The host `store` has handed everything over, so no restart need wait for it.
+
+    It has no reply, and needs revision 7.
+    """
+
+    store: U64
+
+
 class CheckHealth(NamedTuple):
     """Asks how the host `store` has been doing, and says whether it has withdrawn.
 
@@ -272,6 +281,7 @@ Recovery: TypeAlias = (
     CheckStanding
     | CheckHealth
     | Health
+    | HostEmptied
     | Standing
     | ApplyInvalidations
     | ApplyBacklog
@@ -291,4 +301,5 @@ RECOVERY: Final[dict[int, type[Any]]] = {
     78: ApplyBacklog,
     108: CheckHealth,
     109: Health,
+    115: HostEmptied,
 }

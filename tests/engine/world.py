@@ -43,7 +43,14 @@ from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.lifecycle.draining import Drainer, HostView
 from meshcache.lifecycle.shutdown import Expect, Notice
 from meshcache.membership.settings import Settings
-from meshcache.model import Member, PortState, ProcessKind, make_location, make_node_id
+from meshcache.model import (
+    Member,
+    PortState,
+    ProcessKind,
+    make_location,
+    make_node_id,
+    rank_process,
+)
 from meshcache.operations import invalidations, shielding, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
@@ -63,7 +70,12 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import Clock
 from meshcache.store.layout import SharedHeader
 from meshcache.store.partitions import State, state_of
-from meshcache.store.recovery.restart import can_restart, prepare_restart
+from meshcache.store.recovery.restart import (
+    can_restart,
+    is_emptied,
+    prepare_restart,
+    succeed_emptied,
+)
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.testing.network import _DIRECT_LINE, Arrival, Conditions, Way
 from meshcache.testing.simulator import Seat, Simulator
@@ -276,12 +288,16 @@ class World:
         founder = me.host not in self.places
         ahead = self.simulator.clock_of(me.host, rng)
         offset = EPOCH_NS - int((ahead - self.skew.get(me.host, 0.0)) * 1e9)
+        old = self._lingering.get(me.host)
         if founder and not self._reuse_store(
             me.host, self.simulator.now + ahead, offset
         ):
             store = rng.getrandbits(63) + 1
             self.places[me.host] = open_private_store(MAX_BYTES, host=store)
             self._recovery[me.host] = map_recovery(self.places[me.host].store, None)
+            if old is not None and is_emptied(old.store.shared):
+                shared = self.places[me.host].store.shared
+                succeed_emptied(shared, old.store.shared, self.simulator.now + ahead)
         place = self.places[me.host]
         host_id = place.store.shared.host
         if me.host == self.hidden:
@@ -299,6 +315,7 @@ class World:
         me = me._replace(
             node_id=node_id, weight=0 if self.config.observer else me.weight
         )
+        kind = ProcessKind.SCRIPT if me.host in self.lazy_hosts else ProcessKind.SERVING
         engine = Engine(
             me._replace(store=host_id, weight=me.weight and place.weight),
             self.config,
@@ -309,11 +326,8 @@ class World:
             recovery=self._recovery[me.host],
             founder=founder,
             expecting=True,
-            kind=(
-                ProcessKind.SCRIPT
-                if me.host in self.lazy_hosts
-                else ProcessKind.SERVING
-            ),
+            kind=kind,
+            rank=rank_process(kind, is_in_server=False),
         )
         engine.liveness.ask_port = partial(self._ask_port, engine)
         return engine

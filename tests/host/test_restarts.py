@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from itertools import count
 from uuid import uuid4
@@ -284,19 +285,50 @@ def test_a_store_that_was_alone_does_not_wait_for_seeds_that_refuse(
 
 
 @pytest.mark.parametrize("secrets", [(None, "b" * 20), ("a" * 20, None), "ab"])
-@pytest.mark.parametrize("is_script", [False, True])
-def test_the_rollback_of_a_secret_undoes_no_delete(machine, secrets, is_script):
+def test_the_rollback_of_a_secret_undoes_no_delete(machine, secrets):
     old, new = ({"secret": each and each.ljust(20, "x")} for each in secrets)
     machine.populate(**old)
     machine.populate(cluster="shops", **old)
     node = machine.node(**new)
-    Cache("sessions", node=node if is_script else node.start()).delete(1)
+    Cache("sessions", node=node.start()).delete(1)
     node.stop()
 
     (warning,) = machine.take_warnings()
     assert "another secret" in warning
     assert {} == machine.read(**old)
     assert machine.read(cluster="shops", **old) == SESSIONS
+
+
+@pytest.mark.parametrize("other", ["script", "job that starts", "unnamed application"])
+def test_a_process_without_the_secret_only_warns(machine, monkeypatch, caplog, other):
+    name = {"cluster": "default"} if other == "unnamed application" else {}
+    with monkeypatch.context() as site:
+        site.setattr("meshcache.lifecycle.member.is_in_server", lambda: not name)
+        machine.populate(secret="a" * 20, **name)
+    node = machine.node(**name)
+    Cache("rates", node=node if other == "script" else node.start()).set("tax", 19)
+    node.stop()
+
+    assert 1 == caplog.text.count("rollback would serve old values")
+    assert machine.read(secret="a" * 20, **name) == SESSIONS
+
+
+def test_a_host_that_has_handed_over_waits_for_the_taker(
+    machine, tmp_path, free_port, until
+):
+    seeds = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    first, second = (LAN | {"seeds": seeds, "bind": seed} for seed in seeds)
+    taker = machine.node(**second | {"runtime_dir": tmp_path})
+    with taker, machine.node(**first) as node:
+        until(lambda: node.wait_ready(1, 30).settled, 30)
+        node.cache("sessions").set_many(SESSIONS)
+    machine.node(**first, observer=True).start().stop()
+
+    with machine.node(**first) as node, ThreadPoolExecutor(1) as pool:
+        found = pool.submit(node.cache("sessions").get_many, SESSIONS)
+        assert not wait([found], timeout=2).done
+        with taker:
+            assert SESSIONS == found.result()
 
 
 def test_a_server_with_another_secret_discards_before_its_first_write(machine):

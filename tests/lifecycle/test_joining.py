@@ -123,7 +123,7 @@ sys.stdin.read()
 STOPPING_WORKER = """
 import sys, meshcache
 node = meshcache.Node(directory=True).start()
-(runtime := node._runtime).handle.retire(runtime.me.epoch)  # No other node has heard of that yet.
+node._runtime.handle.retire(node.me.epoch)  # No other node has heard of that yet.
 print(flush=True)
 sys.stdin.read()
 """

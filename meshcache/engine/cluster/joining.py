@@ -3,7 +3,7 @@
 Silence does not prove that there is no cluster. A node with seeds therefore holds
 nothing, and confirms no write, until one of these is true:
 
-- It has met another host.
+- It has met another host, and the other seeds have refused or had time to answer.
 - Its seeds are resolved, and each is this host, or a port of this machine that refuses
   connections. A refusal from elsewhere may come from a proxy that is still starting.
 - Its seeds all refuse, and its store was serving alone when its last process ended.
@@ -156,6 +156,8 @@ class Joining:
         if self._resolved and not silent:
             return True
         self.is_refused = self._resolved and silent <= self._refused
+        if context.config.seeds and self.is_refused and self._met_at != NEVER:
+            return True
         if not context.config.seeds or (
             self.is_refused
             and (self.had_all_keys or all(map(self._is_on_this_machine, silent)))

@@ -280,7 +280,7 @@ class Routes:
     ) -> None:
         self._owners: Final = owners
         self._mine: Final = mine
-        self.reachable: Final = reachable
+        self.reachable = reachable
         self.host_ids: Final = before.copy()
         moving = differing(before, owners)
         self.changed: Final = members(without(moving, held_by(before, reachable)))
@@ -323,6 +323,15 @@ class Routes:
         for partition in partitions:
             if owners[partition] == host_id:
                 host_ids[partition] = host_id
+
+    def record_source(self, partitions: Iterable[int], host_id: bytes) -> None:
+        """Route partitions to the host that serves them until this one takes over.
+
+        A new host only guesses that, and is wrong if others start or stop with it.
+        """
+        self.reachable = self.reachable | {host_id}
+        for partition in partitions:
+            self.host_ids[partition] = host_id
 
     def reroute_from(self, host_id: bytes) -> list[int]:
         """Reroute the moving partitions of an unreachable host, and return them."""

@@ -147,11 +147,13 @@ def collect_standings(
     cluster: Cluster,
     done: Callable[[dict[int, Standing] | None], None],
     unlisted: Collection[int] = (),
+    on_reply: Callable[[dict[int, Standing]], None] = lambda _reply: None,
 ) -> None:
     """Ask every other host for its standing, and the *unlisted* ones that still serve.
 
     *done* gets the replies by store id, or None unless all of them have the same list
-    of hosts, and this host has applied all of their invalidations.
+    of hosts, and this host has applied all of their invalidations. *on_reply* gets each
+    one as it arrives.
     """
     hosts, me = manager.ownership.hosts(), manager.store.shared.host
     digest, others = digest_stores(hosts), sorted({*hosts, *unlisted} - {me})
@@ -163,6 +165,8 @@ def collect_standings(
 
     def on_answer(index: int, answer: Answer | Loss) -> None:
         store = others[index]
+        if isinstance(answer, Standing):
+            on_reply({store: answer})
         if store not in hosts and not (isinstance(answer, Standing) and answer.serves):
             gather.put(index, True)
             return

@@ -10,7 +10,7 @@ Either way it first gets the other hosts' backlogs. If it discards, it joins lik
 host but keeps its identity, so a host that crashes again and again always takes the
 same partitions.
 
-Hosts that have stopped together wait for each other, as each has only its own share.
+Before it serves, it also waits for the hosts that have the other entries (`holders`).
 """
 
 from __future__ import annotations
@@ -20,23 +20,22 @@ from enum import Enum
 from math import ceil
 from typing import Final, final
 
-from meshcache.config.timers import FOUNDING_TIMEOUT, GIVE_UP_SECONDS, OWNER_TIMEOUT
+from meshcache.config.timers import FOUNDING_TIMEOUT, GIVE_UP_SECONDS
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
+from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.recovery.holders import Holders
 from meshcache.engine.recovery.pauses import (
     RETRY_DELAY,
     collect_standings,
 )
 from meshcache.model import Member, State, announces_serving
-from meshcache.wire.recovery import Standing
+from meshcache.store.recovery.restart import is_blank
+from meshcache.wire.recovery import HostEmptied, Standing
 
 TAKEOVER_SECONDS: Final = 6.0
 """Seconds after a loss in which the lost host's partitions may still have no owner."""
-
-
-JOINT_STOP_SECONDS: Final = 2 * OWNER_TIMEOUT + 1
-"""Hosts that were lost so shortly before a stop may have kept their entries too."""
 
 
 class Verdict(Enum):
@@ -101,8 +100,13 @@ class RestartCheck:
         context: Context,
         manager: PartitionManager,
         cluster: Cluster,
+        dispatch: Dispatch,
         announce: Callable[[Callable[[], None]], None],
+        *,
+        rank: int,
     ) -> None:
+        self.holders: Final = Holders(context, manager, cluster, rank)
+        dispatch.on_message(HostEmptied, self.holders.on_emptied)
         self._announce = announce
         self._context = context
         self._manager = manager
@@ -123,6 +127,7 @@ class RestartCheck:
         if not self._shared.is_restarting:
             now_ms = max(ceil(1000 * self._context.now), 1)
             self._shared.running_at_ms = now_ms
+            self.holders.update()
         elif not self._is_asking:
             self._is_asking = True
             # A host that is stopping is off the list, but waits to hand over here.
@@ -132,13 +137,25 @@ class RestartCheck:
                 for member in (peer.member for peer in self._cluster.peers)
                 if member.store in known or announces_serving(member.node_id)
             }
-            collect_standings(self._manager, self._cluster, self._decide, stopping)
+            parts = self._manager, self._cluster
+            collect_standings(*parts, self._decide, stopping, self._check_blank)
+
+    def _check_blank(self, standings: dict[int, Standing]) -> None:
+        """Let a store that has no entries to judge join on any one host's reply."""
+        is_waiting = self._shared.is_restarting and is_blank(self._shared)
+        if is_waiting and not self.holders.are_awaited(standings):
+            self.holders.end_wait(standings)
+            self._allow_claims()
 
     def _decide(self, standings: dict[int, Standing] | None) -> None:
         context, stopped_at = self._context, self._shared.running_at_ms / 1000
         verdict, limit = Verdict.WAIT, GIVE_UP_SECONDS
-        if not self._shared.is_restarting:
-            verdict = Verdict.KEEP  # A sibling has decided.
+        self._check_blank({})
+        if not self._shared.is_restarting:  # A sibling may have decided.
+            self._allow_claims()
+            return
+        if is_blank(self._shared):
+            verdict = Verdict.KEEP
         elif standings and not stopped_at:
             verdict = judge_reboot(standings, context.now - self._outbox.created_at)
         elif standings is not None:
@@ -150,36 +167,19 @@ class RestartCheck:
                 misses_host=self._outbox.find_latest_loss() > stopped_at,
             )
             limit = FOUNDING_TIMEOUT
-        if verdict is Verdict.KEEP and self._awaits_others(standings or {}, stopped_at):
-            self._retry()
-        elif verdict is Verdict.KEEP:
-            self._finish([])
-        elif (
-            verdict is Verdict.DISCARD
-            or context.count_waited(context.started_at) >= limit
+        is_early = context.count_waited(context.started_at) < limit
+        if (verdict is Verdict.WAIT and is_early) or (
+            verdict is Verdict.KEEP and self.holders.are_awaited(standings or {})
         ):
+            self._retry()
+            return
+        self.holders.end_wait(standings or {})
+        if verdict is Verdict.KEEP:
+            self._finish([])
+        else:
             self._outbox.gap_at = context.now
             steps = self._manager.drop_dormant(context.clock)
             context.run(steps, self._finish, self._retry)
-        else:
-            self._retry()
-
-    def _awaits_others(self, standings: dict[int, Standing], stopped_at: float) -> bool:
-        """Return whether hosts that stopped with this one may yet bring their keys."""
-        context, cursors = self._context, self._outbox.cursors.read().values()
-        # A job or a recycled worker may end sooner, so the next one goes on waiting.
-        since = min(context.started_at, self._shared.is_restarting / 1000)
-        return (
-            bool(self._shared.is_restarting and stopped_at and context.config.seeds)
-            and context.now < since + FOUNDING_TIMEOUT
-            and not any(each.serves for each in standings.values())
-            and any(
-                cursor.lost_at > stopped_at - JOINT_STOP_SECONDS
-                and cursor.store not in standings
-                for cursor in cursors
-            )
-            and not self._cluster.joining.had_all_keys
-        )
 
     def _retry(self) -> None:
         def resume(_now: float) -> None:

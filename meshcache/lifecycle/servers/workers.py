@@ -132,6 +132,16 @@ def is_loading_worker() -> bool:
     return bool(is_known) or is_in(calls, *_PHASES[_Phase.LOADING])
 
 
+def is_in_server() -> bool:
+    """Return whether this process is a server's worker, or its master."""
+    calls = list_calls()
+    if is_in(calls, *_JOBS) or rq.is_work_horse(calls):
+        return False
+    if is_loading_worker() or uwsgi.is_uwsgi_master():
+        return True
+    return _find_phase(calls, by_port=True) is not _Phase.LOADING
+
+
 @final
 class _Watcher:
     """Says whether this process starts its node unasked, as soon as it serves.

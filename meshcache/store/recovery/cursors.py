@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, final
 
 from meshcache.store.layout import HOSTS
 
-_ROW: Final = Struct("=QQQddd???5x")
+_ROW: Final = Struct("=QQQddd?????3x")
 _MAX_ROWS: Final = HOSTS + 128
 CURSORS_BYTES: Final = 8 + _ROW.size * _MAX_ROWS
 
@@ -24,6 +24,9 @@ class Cursor(NamedTuple):
         behind: whether it has a backlog, which may be empty.
         absent: whether it has left or was declared dead.
         synced: whether its own backlog has arrived since it appeared.
+        is_empty: whether it is absent, and has said that it keeps nothing.
+        is_holder: whether it is absent with entries, and the application has not served
+            without them yet. Release 0.8 clears these two.
     """
 
     store: int
@@ -35,6 +38,8 @@ class Cursor(NamedTuple):
     behind: bool = True
     absent: bool = True
     synced: bool = False
+    is_empty: bool = False
+    is_holder: bool = False
 
 
 @final

@@ -320,7 +320,18 @@ class Outbox:
         for store in {*present} - {self._store.shared.host}:
             cursor, head = cursors.get(store, Cursor(store)), self.broadcasts.head
             if cursor.absent:
-                self.cursors.write(cursor._replace(absent=False, met_at=now, end=head))
+                met = cursor._replace(absent=False, is_empty=False, is_holder=False)
+                self.cursors.write(met._replace(met_at=now, end=head))
+
+    def mark_absent(self, stores: Collection[int], **flags: bool) -> StoreSteps[None]:
+        """Set `is_empty` or `is_holder` for those of some hosts that are absent."""
+
+        def mark() -> None:
+            for cursor in self.cursors.read().values():
+                if cursor.absent and cursor.store in stores:
+                    self.cursors.write(cursor._replace(**flags))
+
+        return self._change(mark)
 
     def find_latest_loss(self) -> float:
         """Return when this host last lost another one that has not come back."""

@@ -37,7 +37,31 @@ def can_restart(shared: Shared) -> bool:
         return True
     if not shared.running_at_ms and not (shared.is_opened and shared.host_count <= 1):
         return False
+    return has_share(shared)
+
+
+def has_share(shared: Shared) -> bool:
+    """Return whether a host has partitions that it has not handed over."""
     return shared.owns_partitions or min(shared.floors) < COPY
+
+
+def is_emptied(shared: Shared) -> bool:
+    """Return whether an unused store has had keys, and has handed them all over."""
+    return bool(shared.rank and shared.running_at_ms) and not can_restart(shared)
+
+
+def succeed_emptied(new: Shared, old: Shared, now: float) -> None:
+    """Have a new store wait for the hosts that have taken the entries of the *old*.
+
+    It has a new identity, so a running cluster takes it for an ordinary new host.
+    """
+    new.rank, new.emptied_at_ms = old.rank, old.running_at_ms
+    new.is_restarting = max(int(1000 * now), 2)
+
+
+def is_blank(shared: Shared) -> bool:
+    """Return whether a store succeeds an emptied one, and has never served."""
+    return bool(shared.emptied_at_ms) and not shared.running_at_ms
 
 
 def can_outlast_reboot(recovery: RecoveryState) -> bool:

@@ -1,0 +1,142 @@
+"""Remember which hosts had entries when this one last served, and wait for them.
+
+A host that starts while no other serves reports a key as absent only once those
+*holders* are back, or have said that they keep nothing, or `FOUNDING_TIMEOUT` has
+passed. `must_wait` is that rule, and `Holders` keeps its facts in the store.
+
+The holders are the hosts that were listed until the stop, or were still handing over.
+A host that has handed everything over needs no list: the hosts that took its entries
+wait for each other, so it waits until one of them has finished.
+
+A job waits like the application, but leaves these facts as it has found them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final, final
+
+from meshcache.config.timers import FOUNDING_TIMEOUT, OWNER_TIMEOUT
+from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.context import Context
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.partitions.ownership import list_leavers
+from meshcache.engine.partitions.sets import States
+from meshcache.model import knows_host_emptied, store_of
+from meshcache.store.recovery.restart import has_share, is_blank
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import HostEmptied, Standing
+
+JOINT_STOP_SECONDS: Final = 2 * OWNER_TIMEOUT + 1
+"""Hosts that were lost so shortly before a stop may have kept their entries too."""
+
+MAX_TOLD: Final = 4
+"""The nodes of each host that get `HostEmptied`. Some may be just about to exit."""
+
+
+def must_wait(
+    standings: Mapping[int, Standing],
+    holders: Collection[int],
+    emptied_for: float | None,
+    waited: float,
+) -> bool:
+    """Return whether a starting host must wait before it reports a key as absent.
+
+    Args:
+        standings: the replies of the hosts that are running, by store id.
+        holders: the hosts that had entries, and have not said that they keep nothing.
+        emptied_for: the seconds since this host handed everything over, if it did.
+        waited: the seconds since its start.
+    """
+    replies = standings.values()
+    if waited >= FOUNDING_TIMEOUT or any(each.serves for each in replies):
+        return False
+    if emptied_for is not None:  # A host that is still waiting gives no age.
+        return not any(each.running_ms > 1000 * emptied_for for each in replies)
+    return not standings.keys() >= {*holders}
+
+
+@final
+class Holders:
+    """What a store knows of the holders. Confined to the I/O thread."""
+
+    def __init__(
+        self, context: Context, manager: PartitionManager, cluster: Cluster, rank: int
+    ) -> None:
+        self._context = context
+        self._cluster = cluster
+        self._shared = shared = manager.store.shared
+        self._outbox = manager.outbox
+        self._rank = rank
+        # A recycled worker may end sooner, so the next one goes on with the same wait.
+        if rank >= shared.rank and shared.resumed_at_ms < shared.is_restarting:
+            shared.resumed_at_ms = max(int(1000 * context.now), shared.is_restarting)
+
+    def are_awaited(self, standings: Mapping[int, Standing]) -> bool:
+        """Apply `must_wait`. Later jobs do not repeat the wait of the first."""
+        shared, now = self._shared, self._context.now
+        is_resumed = shared.resumed_at_ms >= shared.is_restarting
+        holders = self._list_recent() | (self._list_marked() if is_resumed else set())
+        is_emptied = shared.emptied_at_ms and (is_resumed or is_blank(shared))
+        return bool(self._context.config.seeds) and must_wait(
+            standings,
+            holders,
+            now - shared.emptied_at_ms / 1000 if is_emptied else None,
+            now - max(shared.resumed_at_ms, shared.is_restarting) / 1000,
+        )
+
+    def end_wait(self, standings: Mapping[int, Standing]) -> None:
+        """Keep what is missing on record, until the application serves without it."""
+        shared = self._shared
+        shared.is_unreplaced = not any(each.serves for each in standings.values())
+        emptied_for = self._context.now - shared.emptied_at_ms / 1000
+        if not must_wait(standings, (), emptied_for, 0.0):
+            shared.emptied_at_ms = 0
+        self._mark(self._list_recent(), is_holder=True)
+
+    def update(self) -> None:
+        """Note the hosts that are handing over, and forget those that are gone."""
+        shared, marked = self._shared, self._list_marked()
+        leavers = {
+            *map(store_of, list_leavers(self._outbox, self._cluster.peers.host_ids))
+        }
+        if (marked or leavers) and self._has_everything():
+            leavers.clear()  # Release 0.8 does not say that it keeps nothing.
+        cursors = self._outbox.cursors.read()
+        self._mark([s for s in leavers if not cursors[s].is_holder], is_holder=True)
+        if self._context.me.weight and self._rank >= shared.rank:
+            shared.rank, shared.emptied_at_ms = self._rank, 0
+            self._mark(marked - leavers, is_holder=False)
+
+    def announce_if_emptied(self) -> None:
+        """Tell a few nodes of each other host if this one keeps nothing."""
+        if not (has_share(self._shared) or self._shared.is_restarting):
+            peers, message = self._cluster.peers, HostEmptied(self._shared.host)
+            for host_id in sorted(peers.host_ids.keys() - {self._context.me.host_id}):
+                members = (peer.member for peer in peers.list_on_host(host_id))
+                for member in [*filter(knows_host_emptied, members)][:MAX_TOLD]:
+                    self._context.send(member, message)
+
+    def on_emptied(self, _route: Route, message: HostEmptied) -> None:
+        """Record that a host keeps nothing."""
+        self._mark([message.store], is_empty=True)
+
+    def _has_everything(self) -> bool:
+        return 0 not in States(self._shared.read_floors()).held
+
+    def _list_marked(self) -> set[int]:
+        cursors = self._outbox.cursors.read().values()
+        return {c.store for c in cursors if c.is_holder and not c.is_empty}
+
+    def _list_recent(self) -> set[int]:
+        """Return the holders that were listed until about the end of the last run."""
+        stopped_at = self._shared.running_at_ms / 1000
+        if not stopped_at or self._cluster.joining.had_all_keys:
+            return set()
+        cursors = (c for c in self._outbox.cursors.read().values() if not c.is_empty)
+        since = max(stopped_at - JOINT_STOP_SECONDS, 0.0)
+        return {cursor.store for cursor in cursors if cursor.lost_at > since}
+
+    def _mark(self, stores: Collection[int], **flags: bool) -> None:
+        if stores:
+            self._context.run(self._outbox.mark_absent(stores, **flags), lambda _: None)

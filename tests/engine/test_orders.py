@@ -1,0 +1,108 @@
+"""Hosts may stop and start in any order; `orders` has the rules."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from meshcache.config.timers import FOUNDING_TIMEOUT
+from meshcache.engine.recovery.holders import must_wait
+from meshcache.engine.replication import follower
+from meshcache.testing.network import Conditions
+from meshcache.wire.recovery import Standing
+from tests.engine.calls import KEYS, OLD, call, start
+from tests.engine.orders import Run, list_runs, perform
+
+RUNS = list_runs()
+SAMPLE = random.Random(1).sample(range(len(RUNS)), 10)
+DEPLOYS = {
+    "one signal comes early": Run("abcABC", (0, 0.3, 0, 6, 0, 0)),
+    "in the same order": Run("abcABC", (0, 6, 6, 6, 0.5, 3.5)),
+    "together with backups": Run("abcABC", (0, 0.3, 0, 6, 0, 0), replicas=1),
+    "a job in between": Run("ab0AB", (0, 0, 0, 0, 3.5), has_dns=True),
+    "a short job long before": Run("ab0AB", (0, 0, 0, 16, 3.5), 0, True, 1, 5.0),
+    "a job on an emptied host": Run("ab0AB", (0, 6, 0, 0, 3.5), has_dns=True),
+    "a start while the others stop": Run("abcABC", (0, 0.3, 0, 0.5, 6, 6), 1, True),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", DEPLOYS)
+def test_a_deploy_gives_no_miss_and_no_long_wait(world, name):
+    perform(world, DEPLOYS[name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", SAMPLE)
+def test_a_sample_of_all_orders_keeps_the_rules(world, number):
+    perform(world, RUNS[number])
+
+
+def await_exit(mesh):
+    mesh.simulator.advance_until(lambda: not mesh.simulator.running(), within=30)
+    for host in [*mesh.places]:
+        mesh.stop_host(host)
+
+
+def read_at_start(mesh, *hosts, **options):
+    seats = [*map(mesh.add_worker, hosts)]
+    cache = mesh.cache(seats[0], "c", **options)
+    found = mesh.begin(seats[0].index, lambda _: cache.aget_many(KEYS))
+    mesh.simulator.advance(2.0)
+    return found
+
+
+@pytest.mark.slow
+def test_a_host_whose_long_handover_was_cut_short_is_awaited(world, monkeypatch):
+    mesh = start(world)
+    call(mesh, "host-0", "aset_many", dict.fromkeys(range(3000), "old"))
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 100)
+    mesh.simulator.worsen([0], [1, 2], Conditions(delay=0.2))
+    mesh.drain_host("host-0")
+    mesh.simulator.advance(8.0)
+    mesh.drain_host("host-1"), mesh.drain_host("host-2")
+    await_exit(mesh)
+    monkeypatch.undo()
+
+    found = read_at_start(mesh, "host-1", "host-2")
+    mesh.simulator.advance(4.0)
+
+    assert [OLD] == read_at_start(mesh, "host-0") == found
+
+
+@pytest.mark.slow
+def test_a_host_that_never_returns_is_awaited_once_and_not_by_every_cache(world):
+    mesh = start(world)
+    call(mesh, "host-0", "aset_many", OLD)
+    for host in mesh.places:
+        mesh.drain_host(host)
+    await_exit(mesh)
+    assert [{}] == read_at_start(mesh, "host-0", "host-1", outage_timeout=0)
+    mesh.simulator.advance(FOUNDING_TIMEOUT + 20)
+    kept = call(mesh, "host-0", "aget_many", KEYS)
+
+    mesh.drain_host("host-0"), mesh.drain_host("host-1")
+    await_exit(mesh)
+
+    assert [kept] == read_at_start(mesh, "host-0", "host-1") != [{}]
+
+
+WAITING = Standing(0, 0, True, True, False, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("standings", "holders", "emptied_for", "waited", "expected"),
+    [
+        ({}, (), None, 0, False),
+        ({1: WAITING}, (1, 2), None, 14.9, True),
+        ({1: WAITING}, (1, 2), None, 15, False),
+        ({1: WAITING, 2: WAITING}, (1, 2), None, 0, False),
+        ({3: WAITING._replace(serves=True)}, (1, 2), None, 0, False),
+        ({1: WAITING}, (), 60, 0, True),
+        ({1: WAITING._replace(running_ms=59_000)}, (), 60, 0, True),
+        ({1: WAITING._replace(running_ms=61_000)}, (), 60, 0, False),
+    ],
+)
+def test_a_host_waits_for_holders(standings, holders, emptied_for, waited, expected):
+    assert expected is must_wait(standings, holders, emptied_for, waited)
