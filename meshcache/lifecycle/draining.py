@@ -184,11 +184,12 @@ class Drainer:
         entries = ledger.unsent_entries
         if machine.partitions_left:
             store = self._runtime.store
-            entries += store.discount_entries(count_owned_entries(store))
+            # Those that were cut may be among them.
+            entries = max(entries, store.discount_entries(count_owned_entries(store)))
         if ledger.cut_partitions or machine.outcome is Outcome.TIMED_OUT:
             advice = (
-                "Give stop() more time, or raise the server's graceful timeout, or "
-                "keep backups (replicas=1)."
+                "Give the stop more time, with the timeout of stop() or of gunicorn, "
+                "or keep backups (replicas=1)."
             )
         elif machine.outcome is Outcome.STALLED:
             advice = "The other hosts stopped fetching; check that they are reachable."

@@ -476,7 +476,9 @@ class Lifecycle:
         loaders are not awaited. Afterwards, reads run their loaders without caching and
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
-        return self._stop(read_notice(is_exit=False).limit(monotonic() + timeout))
+        server = read_notice()
+        notice = Notice(server.expects & Expect.SIBLINGS_STOP, server.deadline)
+        return self._stop(notice.limit(monotonic() + timeout))
 
     @defer_logs()
     def _stop(self, notice: Notice) -> int:

@@ -44,6 +44,14 @@ def test_a_host_that_is_removed_right_after_a_restart_of_all_hands_over():
 
 
 @pytest.mark.release
+@pytest.mark.timeout(400)
+def test_a_staggered_restart_of_a_slow_application_harms_no_visitor():
+    site = "platform=pods hosts=3 signal_gap_ms=1500 start_gap_ms=4000 import_seconds=6"
+
+    assert 0 == run_days("--seeds", 9, "--story", f"{site}; reload; restart_all")
+
+
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seeds", ["1-15", "16-30"])
 def test_many_days_harm_no_visitor(seeds, pytestconfig):

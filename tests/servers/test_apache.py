@@ -80,6 +80,13 @@ def application(environ, start_response):
     start_response("200 OK", [])
     return [json.dumps(answer).encode()]
 """
+NOTICE_SITE = f"""{SMALL_SITE}
+import atexit
+from meshcache.lifecycle.servers.notices import read_notice
+
+meshcache.start()
+atexit.register(lambda: print("deadline:", read_notice().deadline, flush=True))
+"""
 
 
 def is_public(path: Path) -> bool:
@@ -133,6 +140,7 @@ class Host:
         self.server = shop.start(
             [str(APACHE), "-f", str(home / "conf"), "-DFOREGROUND"],
             MESHCACHE_RUNTIME_DIR=str(place),
+            APACHE_PID_FILE=str(home / "pid"),
             PYTHONPATH="",
             **environ,
         )
@@ -190,6 +198,18 @@ def test_sessions_survive_a_graceful_reload_of_all_hosts(shop, two_hosts, until)
     # No request has made the second host use its cache.
     kept = hosts[0].count_logged_in(browsers)
     assert VISITORS == kept, (shop.at / "server.log").read_text()
+
+
+@pytest.mark.parametrize("is_reload", [False, True])
+def test_only_a_stop_cuts_a_handover_short(shop, public, free_port, until, is_reload):
+    host = Host(shop, public, free_port(), [("/", NOTICE_SITE, "%{GLOBAL}")])
+    until(lambda: host.get(""), PATIENCE)
+    log = shop.at / "server.log"
+
+    host.server.signal(signal.SIGUSR1 if is_reload else signal.SIGTERM)
+
+    until(lambda: "deadline: " in log.read_text(), PATIENCE)
+    assert is_reload == ("deadline: inf" in log.read_text())
 
 
 def test_a_host_says_beforehand_that_its_cache_needs_backups(shop, two_hosts, until):

@@ -2,13 +2,20 @@
 
 It starts new ones only afterwards, also for a reload, so a daemon waits for nothing.
 `atexit` runs only once all requests have ended, which may be too late.
+
+Only a stop of Apache gets a deadline. After a reload, the next daemon serves what
+the last one could not hand over, whereas a cutoff would drop it. mod_wsgi does not say
+which it is, but only in a stop has Apache removed its pid file by then.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Any, Final, final
 
 from meshcache.clock import NEVER, monotonic
@@ -18,11 +25,15 @@ from meshcache.lifecycle.servers.signals import (
 from meshcache.lifecycle.shutdown import Expect, Notice
 
 KILL_SECONDS: Final = 3.0
-SHUTDOWN_SECONDS: Final = 5.0
-"""What Apache allows a daemon, and what one that restarts itself allows by default."""
 
 MAX_HANDOVER_BYTES: Final = 20_000_000
 """What a busy machine can hand over in that time; see docs/internals/benchmarks.md."""
+
+_PID_FILES: Final = (
+    "/run/apache2/apache2.pid",
+    "/run/httpd/httpd.pid",
+    "/usr/local/apache2/logs/httpd.pid",
+)
 
 
 @final
@@ -39,17 +50,24 @@ def is_mod_wsgi() -> bool:
 def call_at_shutdown(drain: Callable[[], None]) -> None:
     """Have mod_wsgi call *drain* as soon as it begins to stop this process."""
     module: Any = sys.modules.get("mod_wsgi")
+    if not hasattr(module, "subscribe_shutdown"):
+        return
+    pid_file = _find_pid_file() if module.process_group else None
 
-    def on_shutdown(*_: object, shutdown_reason: str = "", **__: object) -> None:
-        if module.process_group:  # Otherwise it is embedded, and no daemon.
-            is_told = shutdown_reason in {"", "shutdown_signal"}
-            _Stop.deadline = monotonic() + (
-                KILL_SECONDS if is_told else SHUTDOWN_SECONDS
-            )
+    def on_shutdown(*_: object, **__: object) -> None:
+        if pid_file is not None and not pid_file.exists():
+            _Stop.deadline = monotonic() + KILL_SECONDS
         drain()
 
-    if hasattr(module, "subscribe_shutdown"):
-        module.subscribe_shutdown(on_shutdown)
+    module.subscribe_shutdown(on_shutdown)
+
+
+def _find_pid_file() -> Path | None:
+    for path in map(Path, (os.environ.get("APACHE_PID_FILE", ""), *_PID_FILES)):
+        with suppress(OSError, ValueError):
+            if int(path.read_bytes()) == os.getppid():
+                return path
+    return None
 
 
 def read_notice() -> Notice | None:
@@ -63,6 +81,6 @@ def warn_of_large_cache(measure_bytes: Callable[[], int]) -> None:
         warn_once(
             f"This host has over {MAX_HANDOVER_BYTES // 10**6} MB of entries, and "
             f"Apache allows {KILL_SECONDS:.0f} s to hand them over, in a reload as in "
-            "a stop. The least-read ones may then be lost. Keep backups (replicas=1) "
+            "a stop. Visitors may then miss some of them. Keep backups (replicas=1) "
             "if the cache has sessions."
         )

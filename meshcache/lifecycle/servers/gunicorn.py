@@ -11,7 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from meshcache.clock import NEVER
+from meshcache.clock import NEVER, monotonic
+from meshcache.config.timers import LOADING_TIMEOUT
 from meshcache.host.lingering import list_workers
 from meshcache.lifecycle.servers.signals import (
     find_sigterm_receiver,
@@ -79,8 +80,12 @@ def read_notice(since: float, *, is_told: bool) -> Notice | None:
     worker = _Found.worker
     if worker is None or worker.pid != os.getpid():
         return Notice(TOLD) if is_stopping() else None
-    others = len(list_workers())
     if is_told or (not worker.alive and worker.nr < worker.max_requests):
-        is_reload = others >= worker.cfg.workers
-        return Notice(TOLD, NEVER if is_reload else since + worker.cfg.graceful_timeout)
+        now, deadline = monotonic(), since + worker.cfg.graceful_timeout
+        started = (now - age for age in list_workers().values())
+        is_reload = (
+            sum(at > since - LOADING_TIMEOUT for at in started) >= worker.cfg.workers
+        )
+        # A worker that has outlived its deadline did not get its signal in a stop.
+        return Notice(TOLD, NEVER if is_reload or now > deadline else deadline)
     return Notice(RECYCLED if worker.cfg.workers > 1 else Expect.LOADING_WORKER)

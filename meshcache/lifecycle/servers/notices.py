@@ -23,7 +23,7 @@ from meshcache.lifecycle.servers import (
 from meshcache.lifecycle.servers.stacks import (
     list_calls,
 )
-from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Expect, Notice
+from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
 
 
 @final
@@ -65,20 +65,14 @@ def is_server_stopping() -> bool:
     return is_stopping
 
 
-def read_notice(*, is_told: bool = False, is_exit: bool = True) -> Notice:
-    """Return what the server says of a stop of this process.
-
-    Unless that *is_exit*, the application has called `stop`, and may go on.
-    """
+def read_notice(*, is_told: bool = False) -> Notice:
+    """Return what the server says of a stop of this process."""
     is_told = is_told or uvicorn.is_stopping() or rq.is_stopping()
-    notice = (
+    return (
         apache.read_notice()
         or gunicorn.read_notice(_Checked.running_at, is_told=is_told)
         or hypercorn.read_notice()
         or celery.read_notice()
-        or (is_exit and uwsgi.read_notice())
+        or uwsgi.read_notice()
         or Notice(TOLD if is_told else UNEXPLAINED)
     )
-    if is_exit:
-        return notice
-    return notice._replace(expects=notice.expects & Expect.SIBLINGS_STOP)

@@ -12,12 +12,11 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from meshcache.clock import NEVER, monotonic
 from meshcache.forks import notice_fork
 from meshcache.lifecycle.servers.signals import (
     warn_once,
 )
-from meshcache.lifecycle.shutdown import RECYCLED, UNEXPLAINED, Expect, Notice
+from meshcache.lifecycle.shutdown import RECYCLED, TOLD, UNEXPLAINED, Expect, Notice
 
 
 def find_worker() -> int | None:
@@ -75,14 +74,8 @@ def read_notice() -> Notice | None:
     if not (number := find_worker()):
         return None
     uwsgi = sys.modules["uwsgi"]
-    if uwsgi.workers()[number - 1]["delta_requests"] >= _read_limit("max-requests"):
-        expects = RECYCLED if uwsgi.numproc > 1 else Expect.NOTHING
-    else:
-        expects = UNEXPLAINED
-    return Notice(expects, monotonic() + _read_limit("worker-reload-mercy"))
-
-
-def _read_limit(option: str) -> float:
-    with suppress(KeyError, TypeError, ValueError):
-        return float(sys.modules["uwsgi"].opt[option]) or NEVER
-    return NEVER
+    with suppress(LookupError, TypeError, ValueError):
+        served = uwsgi.workers()[number - 1]["delta_requests"]
+        if 0 < int(uwsgi.opt["max-requests"]) <= served:
+            return Notice(RECYCLED if uwsgi.numproc > 1 else Expect.NOTHING)
+    return Notice(UNEXPLAINED if uwsgi.numproc > 1 else TOLD)
