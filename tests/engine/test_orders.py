@@ -23,6 +23,10 @@ DEPLOYS = {
     "a job in between": Run("ab0AB", (0, 0, 0, 0, 3.5), has_dns=True),
     "a short job long before": Run("ab0AB", (0, 0, 0, 16, 3.5), 0, True, 1, 5.0),
     "a job on an emptied host": Run("ab0AB", (0, 6, 0, 0, 3.5), has_dns=True),
+    "a third host merges a job's writes": Run(
+        "abc1ABC", (0, 6, 0.3, 0.5, 3.5, 0.5, 3.5), seed=940
+    ),
+    "two start together": Run("abcBA", (0, 0, 0.3, 0, 0), workers=2, seed=781),
     "a start while the others stop": Run("abcABC", (0, 0.3, 0, 0.5, 6, 6), 1, True),
 }
 

@@ -13,6 +13,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.partitions.ownership import TOGETHER_SECONDS
 from meshcache.hashing import partition_of
 from meshcache.membership.machine import Swim
 from meshcache.model import Member, host_id_of, store_of
@@ -189,7 +190,12 @@ class Router:
         """Switch to *table*. A moving partition stays routed to its old owner."""
         reachable, routes = self._find_usable_hosts(), self.routes
         old, self.table = self.table, table
-        if table.host_ids is not old.host_ids or routes.reachable - reachable:
+        has_met = not self._ownership.opened and reachable != routes.reachable
+        if (
+            table.host_ids is not old.host_ids
+            or routes.reachable - reachable
+            or has_met
+        ):
             before = self._list_current_routes()
             self.routes = Routes(
                 table.host_ids, before, reachable, self._context.me.host_id, routes.lost
@@ -217,16 +223,26 @@ class Router:
             self._context.me.host_id
         }
 
+    def _guess_holders(self) -> tuple[Member, ...]:
+        """Return the nodes that a starting host should ask, who redirect it if need be.
+
+        Hosts that start with it could only guess too. Those that drain still know.
+        """
+        me, holders = self._context.me, self._peers.list_holders()
+        others = [m for m in self.table.members if m.host_id != me.host_id]
+        started_by = me.epoch - int(TOGETHER_SECONDS * 1e9)
+        older = [p.member for p in self._peers if p.member.epoch < started_by]
+        knowing = {m.host_id for m in older} & holders - {me.host_id}
+        owners = [m for m in others if m.host_id in knowing]
+        retired = (m for m in older if m.incarnation and m.host_id in knowing)
+        return tuple(owners or sorted(m._replace(weight=1) for m in retired) or others)
+
     def _list_current_routes(self) -> list[bytes]:
         """Return the host to which each partition has been routed so far.
 
         On a host that has just started, the other hosts own all partitions.
         """
-        members = self.table.members
-        others = tuple(
-            member for member in members if member.host_id != self._context.me.host_id
-        )
-        if not self._ownership.opened and others:
+        if not self._ownership.opened and (others := self._guess_holders()):
             return self._placement.table_of(others).host_ids
         host_ids, mine = self.routes.host_ids.copy(), self._context.me.host_id
         known = sets.held_by(host_ids, {mine})
@@ -280,7 +296,7 @@ class Routes:
     ) -> None:
         self._owners: Final = owners
         self._mine: Final = mine
-        self.reachable = reachable
+        self.reachable: Final = reachable
         self.host_ids: Final = before.copy()
         moving = differing(before, owners)
         self.changed: Final = members(without(moving, held_by(before, reachable)))
@@ -323,15 +339,6 @@ class Routes:
         for partition in partitions:
             if owners[partition] == host_id:
                 host_ids[partition] = host_id
-
-    def record_source(self, partitions: Iterable[int], host_id: bytes) -> None:
-        """Route partitions to the host that serves them until this one takes over.
-
-        A new host only guesses that, and is wrong if others start or stop with it.
-        """
-        self.reachable = self.reachable | {host_id}
-        for partition in partitions:
-            self.host_ids[partition] = host_id
 
     def reroute_from(self, host_id: bytes) -> list[int]:
         """Reroute the moving partitions of an unreachable host, and return them."""
