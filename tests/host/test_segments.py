@@ -7,7 +7,7 @@ import pytest
 import meshcache
 from meshcache.clock import monotonic, time_ns
 from meshcache.host.resize import resize_if_needed
-from meshcache.host.stores import open_store, remove_superseded_stores
+from meshcache.host.stores import open_store, remove_superseded_store
 from meshcache.store.layout import Layout, Words, count_segments
 from meshcache.store.listing import list_keys
 from meshcache.store.maintenance import retire_dead
@@ -84,7 +84,7 @@ def test_a_discard_counts_only_the_entries_of_the_application(path, caplog):
     retire_dead(place.store, monotonic() + 1)
     place.leave()
 
-    remove_superseded_stores([place.path], "a test")
+    remove_superseded_store(place.path, "a test")
 
     assert "Discarded about 14 entries" in caplog.text
 
