@@ -38,7 +38,7 @@ from meshcache.codec.keys import (
 )
 from meshcache.codec.scalars import find_standard_class
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
-from meshcache.errors import KeyRefused
+from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.memoized.notices import explain_invalid_key, is_invalid_key
@@ -90,6 +90,16 @@ class Call:
     def has_objects(self) -> bool:
         """Whether an argument in the key is more than built-in data."""
         return type(self.canonical) in ENCODINGS and has_object_arguments(self.bound)
+
+    @property
+    def has_mutable_objects(self) -> bool:
+        """Whether the key may have the content of a mutable record, array or frame."""
+        try:
+            if type(self.canonical) is Detailed:
+                encode_key(self.bound)
+        except (KeyRefused, ValueTooLarge):
+            return self.has_objects
+        return False
 
 
 @final

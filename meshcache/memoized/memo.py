@@ -28,6 +28,7 @@ from meshcache.memoized.calls import (
 )
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import get_call_target
+from meshcache.memoized.suspensions import SuspensionWatch
 from meshcache.model import MISSING
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.freshness import StorePolicy
@@ -261,12 +262,26 @@ class Memo:
         request = LoadRequest(near_key, op, loader, policy, self._errors)
         request.may_cancel = has_chosen_timeout(runtime, settings.load_timeout)
         if settings.key is not None or not are_plain(map(type, call.bound)):
-            request.matches_key = partial(
-                self.keys.matches, call, call.args, call.kwargs
-            )
-            request.snapshot = partial(self._snapshot, call)
-            request.copy_result = is_mutable(call.bound)
+            self._guard_arguments(request, call)
         return request
+
+    def _guard_arguments(self, request: LoadRequest, call: Call) -> None:
+        """Keep a result from being stored under content that it was not made from.
+
+        The function may change its own lists, dicts and sets, as with `ids.sort()`, or
+        use up what `key=` reads. Other changes keep the result private.
+        """
+        matches = partial(self.keys.matches, call, call.args, call.kwargs)
+        mutable = [*filter(is_mutable, call.bound)]
+        request.matches_key, request.copy_result = matches, bool(mutable)
+        request.snapshot = partial(self._snapshot, call)
+        if call.has_mutable_objects or not (mutable or self._settings.key):
+            request.fits_key = matches
+        elif mutable and self.is_async:
+            watch = SuspensionWatch(mutable)
+            function = watch.wrap(self.function)
+            request.loader = partial(function, *call.args, **call.kwargs)
+            request.fits_key = lambda: watch.is_undisturbed or matches()
 
     def _snapshot(self, call: Call, request: LoadRequest) -> LoadRequest:
         args, kwargs = self.keys.copy_arguments(call)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import re
 import subprocess
@@ -180,6 +181,51 @@ def test_an_argument_that_changes_during_the_load_stores_nothing(
 
     assert ({1: "second"}, {1: "first"}) == asyncio.run(main())
     assert 1 == caplog.text.count("an argument changed")
+
+
+@pytest.mark.parametrize("options", [{}, {"key": lambda ids, opts: (ids, opts)}])
+@pytest.mark.parametrize("pauses", [None, 0, 150])
+def test_a_function_may_change_its_own_containers(cache, options, pauses):
+    def head(ids, opts):
+        ids.sort()
+        return ids[: opts.pop("limit")]
+
+    async def ahead(ids, opts):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.Future()
+        result = head(ids, opts)
+        for _ in range(pauses):
+            await asyncio.sleep(0)
+        return result
+
+    cached = memoize(cache, head if pauses is None else ahead, **options)
+    finish = list if pauses is None else asyncio.run
+
+    assert [1] == finish(cached(ids := [2, 1], {"limit": 1}))
+    assert [1] == finish(cached([2, 1], {"limit": 1}))
+    assert ([1, 2], 1) == (ids, cached.cache_info().misses)
+
+
+def test_a_function_may_use_up_what_its_key_reads(cache):
+    cached = memoize(cache, lambda file: file.close(), key=io.BytesIO.getvalue)
+
+    assert cached(io.BytesIO(b"tea")) is cached.peek(io.BytesIO(b"tea"))
+
+
+@pytest.mark.parametrize("pauses", [0, 99, 150])
+def test_a_list_that_another_task_changes_stores_nothing(cache, pauses):
+    async def count(messages):
+        for _ in range(pauses):
+            await asyncio.sleep(0)
+        asyncio.get_running_loop().call_soon(messages.append, "second")
+        await asyncio.sleep(0)
+        return len(messages)
+
+    cached = memoize(cache, count)
+
+    assert 2 == asyncio.run(cached(["first"])) == asyncio.run(cached(["first"]))
+    assert 2 == cached.cache_info().misses
 
 
 @pytest.mark.parametrize("decorate", [memoize, memoize_many])

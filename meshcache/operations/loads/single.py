@@ -93,6 +93,7 @@ class LoadRequest:
         policy: how the result is stored.
         errors: exception classes whose constructors may be called, by name.
         matches_key: checks that the loader's mutable arguments still have this key.
+        fits_key: checks after a caller's own load that its result belongs to this key.
         snapshot: returns this request with copies of the mutable arguments.
         copy_result: the result may contain objects that the caller goes on changing.
         in_background: this is a background refresh, with no request around it.
@@ -108,6 +109,7 @@ class LoadRequest:
     policy: StorePolicy
     errors: Mapping[str, type[Exception]]
     matches_key: Callable[[], bool] | None = None
+    fits_key: Callable[[], bool] | None = None
     snapshot: Callable[[LoadRequest], LoadRequest] | None = None
     copy_result: bool = False
     in_background: bool = False
@@ -403,8 +405,10 @@ def load_with_lease(
             step = CallLoader(request.loader, scope, request.time_limit)
             value = yield from run_loader(region, step, [pending])
         finally:
-            if request.matches_key is not None or request.in_background:
+            if request.in_background:
                 _check_request(region, request, scope)
+            else:
+                check_arguments(region, request.fits_key, scope)
         return (yield from pending.complete(value, monotonic() - started, scope))
     except BaseException as error:
         yield from fail_loads([pending], error, scope)
