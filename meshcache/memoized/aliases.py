@@ -53,6 +53,9 @@ MAX_ATTEMPTS: Final = 8
 """Attempts to change the record while other processes do."""
 MAX_RECORD_BYTES: Final = 512 * 1024
 
+FURTHER_ARGUMENTS: Final[Form] = frozenset({("further", ("plain", b""))})
+"""Records that a batch function has got more than its keys. No key has this place."""
+
 _log: Final = Logger("meshcache.values")
 
 
@@ -111,7 +114,12 @@ class Aliases:
         )
 
     def register_before(
-        self, runtime: Runtime | None, keys: Iterable[bytes], steps: Steps[Result]
+        self,
+        runtime: Runtime | None,
+        keys: Iterable[bytes],
+        steps: Steps[Result],
+        *,
+        has_further: bool = False,
     ) -> Steps[Result]:
         """Return *steps*, which may store results, preceded by step 1 if that is due.
 
@@ -121,6 +129,8 @@ class Aliases:
             return steps
         memory, place = self._recall(runtime), get_place(self._signature)
         forms = {form for key in keys if (form := split_key(key, place)[1])}
+        if has_further:
+            forms.add(FURTHER_ARGUMENTS)
         is_registered = memory.is_registered or self._signature is None
         if is_registered and (forms <= memory.known.forms or memory.known.is_full):
             return steps
@@ -173,8 +183,16 @@ class Aliases:
             yield from clear(self._region, runtime)
         return (yield from steps)
 
-    def delete(self, runtime: Runtime | None, keys: Sequence[bytes]) -> Steps[bool]:
+    def delete(
+        self,
+        runtime: Runtime | None,
+        keys: Sequence[bytes],
+        *,
+        any_further: bool = False,
+    ) -> Steps[bool]:
         """Delete the aliases of these full keys; return whether all results went too.
+
+        With *any_further*, they go if a batch function has got further arguments.
 
         Raises:
             PeerUnavailable: as any delete, or this node has never got the record.
@@ -186,9 +204,14 @@ class Aliases:
             known = yield from self.synchronize(runtime, is_invalidation=True)
         except BaseException:
             self._abandon(runtime, keys)
+            if any_further and FURTHER_ARGUMENTS in memory.known.forms:
+                memory.guesses.add(Usage())
             raise
         if known is None:
             memory.guesses.add(known := memory.known)
+        if any_further and FURTHER_ARGUMENTS in known.forms:
+            yield from clear(region, runtime)
+            return True
         try:
             aliases = self._list_aliases(keys, known)
         except TooManyKeys:

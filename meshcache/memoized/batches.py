@@ -255,7 +255,9 @@ class _Call:
     ) -> Steps[None]:
         styled = (k for k in keys if self._further or type(k) not in PLAIN_TYPES)
         encoded = (strip_details(self._encode(key)) for key in styled)
-        return self._function._aliases.register_before(runtime, encoded, steps)
+        return self._function._aliases.register_before(
+            runtime, encoded, steps, has_further=bool(self._further)
+        )
 
 
 class _BatchFunction(RegionHandles, Generic[K]):
@@ -266,7 +268,6 @@ class _BatchFunction(RegionHandles, Generic[K]):
     ) -> None:
         update_wrapper(cast("Callable[..., Any]", self), function)
         self._parameters = _Parameters(function)
-        self._can_list_calls = not self._parameters.has_further
         self._identity_has_defaults = settings.identity != "code"
         self._receiver: Bound = ()
         identity = FunctionIdentity(function, settings, cache)

@@ -52,9 +52,6 @@ Operation: TypeAlias = Callable[..., Steps[Any]]
 class RegionHandles:
     """The helper methods that apply to all results of a function. Thread-safe."""
 
-    _can_list_calls = True
-    """Whether the arguments that `depends_on` passes name all affected results."""
-
     def __init__(
         self, region: Region, identity: FunctionIdentity, aliases: Aliases
     ) -> None:

@@ -71,7 +71,7 @@ class InvalidationBatch:
         runtime = region.attached()
         empty = _Group(region, runtime, {}, [])
         group = self._groups.setdefault((runtime, region.lenient), empty)
-        if calls is None or not handles._can_list_calls:
+        if calls is None:
             group.cleared.append(region)
         else:
             keys = dict.fromkeys(_encode_calls(handles, runtime, calls))
@@ -86,7 +86,7 @@ class InvalidationBatch:
             ]:
                 yield Write(runtime, delete_many(region, runtime, all_keys))
             for aliases, own in keys.items():
-                yield Write(runtime, aliases.delete(runtime, own))
+                yield Write(runtime, aliases.delete(runtime, own, any_further=True))
             for at in range(0, len(cleared), MAX_BROADCAST_RECORDS):
                 first, *others = cleared[at : at + MAX_BROADCAST_RECORDS]
                 yield Write(runtime, clear(first, runtime, *others))

@@ -115,3 +115,22 @@ def test_a_commit_reaches_long_calls_and_every_further_argument(node):
     commit({one: rows, many: [1]})
 
     assert ["new"] * 3 == [*map(one, rows), many([1], "no")[1]]
+
+
+def test_a_commit_spares_other_rows_until_a_further_argument_is_passed(pair, name):
+    def load(rows, language="en"):
+        return dict.fromkeys(rows, state)
+
+    here, there = (
+        node.cache(name, near_ttl=0).memoize_many(name="f", identity="code")(load)
+        for node in pair
+    )
+    state = "old"
+    here([1, 2])
+    state = "new"
+    commit({there: [1]})
+    assert ({1: "new", 2: "old"}, {1: "new"}) == (here([1, 2]), here([1], "no"))
+
+    state = "newest"
+    commit({there: [1]})
+    assert {1: "newest"} == here([1], "no")
