@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from inspect import unwrap
-from itertools import filterfalse
 from types import SimpleNamespace
 from typing import (
     Any,
@@ -47,6 +46,7 @@ from meshcache.codec.converters import (
     list_record_fields,
     make_record_converter,
 )
+from meshcache.codec.definitions import distinguish_class
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.rows import list_related_classes
 from meshcache.codec.types import make_implicit_converter
@@ -82,12 +82,13 @@ class AnnotatedTypes:
         """Forget the classes that were found."""
         self._modules = 0
         self._classes: dict[str, type[Any]] = {}
+        self._named: set[type[Any]] = set()
         self._known: dict[type[Any], Converter | None] = {}
 
-    def find_by_class(self, cls: type[Any]) -> Converter | None:
+    def find_by_class(self, cls: Any) -> Converter | None:
         """Return the converter for *cls*, if the function may return it."""
         name = get_class_name(cls)
-        found = self._find_class(name)
+        found: Any = self._find_class(name)
         if found is None and (origin := _get_generic_origin(cls)) is not None:
             # pydantic creates `Page[User]` at its first use, perhaps after the search.
             is_allowed = self._find_class(get_class_name(origin)) is origin
@@ -95,19 +96,30 @@ class AnnotatedTypes:
         if found is not cls:
             return None
         if cls not in (known := self._known):
+            if is_generated(cls) and cls not in self._named:
+                # In another process, its name may have another definition.
+                name += f"#{distinguish_class(cls, name).hex()[:32]}"
             known[cls] = _make_converter(cls, name)
-        return known[cls]
+        converter = known[cls]
+        is_ambiguous = converter and "#" in converter.name and _has_namesake(cls)
+        return None if is_ambiguous else converter
 
     def find_by_name(self, name: object) -> Converter | None:
         """Return the converter for the class with this name, or None."""
-        cls = self._find_class(name) if isinstance(name, str) else None
-        return None if cls is None else self.find_by_class(cls)
+        if not isinstance(name, str):
+            return None
+        cls = self._find_class(name.partition("#")[0])
+        converter = None if cls is None else self.find_by_class(cls)
+        return (
+            None if converter and "#" in name and converter.name != name else converter
+        )
 
     def _find_class(self, name: str) -> type[Any] | None:
         if name not in self._classes and self._may_be_new(name):
             modules = len(sys.modules)
             scope = getattr(unwrap(self._function), "__globals__", {})
-            self._classes = _collect_classes(_read_return_hint(self._function), scope)
+            hints = _read_return_hint(self._function)
+            self._named, self._classes = _collect_classes(hints, scope)
             _searched.add(self)
             self._modules = modules
         return self._classes.get(name)
@@ -119,6 +131,17 @@ class AnnotatedTypes:
         cls = find_class(name)
         bases = () if cls is None or get_class_name(cls) != name else cls.__mro__
         return any(self._classes.get(get_class_name(base)) is base for base in bases)
+
+
+def _has_namesake(cls: type[Any]) -> bool:
+    """Return whether a factory has made a second class with the name of *cls*."""
+    name = cls.__qualname__
+    siblings: list[type] = type.__subclasses__(cls.__bases__[0])
+    return any(
+        other.__qualname__ == name and other.__module__ == cls.__module__
+        for other in siblings
+        if other is not cls
+    )
 
 
 def _get_generic_origin(cls: type[Any]) -> Any:
@@ -186,16 +209,19 @@ def _resolve_hint(annotation: object, scope: dict[str, Any]) -> object:
 
 def _collect_classes(
     hints: Iterable[object], scope: dict[str, Any]
-) -> dict[str, type[Any]]:
-    """Return the classes in *hints*, with their subclasses and field types.
+) -> tuple[set[type[Any]], dict[str, type[Any]]]:
+    """Return the classes in *hints* and their fields, without and with subclasses.
 
     A class that was defined again gives way to the one in the function's globals.
     """
     found: dict[str, type[Any]] = {}
     seen: dict[int, object] = {}
-    todo = list(hints)
-    while todo:
-        hint = _find_redefined(todo.pop(), scope)
+    named: set[type[Any]] = set()
+    todo, subclasses = list(hints), list[object]()
+    while pending := todo or subclasses:
+        hint = _find_redefined(pending.pop(), scope)
+        if pending is todo and isinstance(hint, type):
+            named.add(hint)
         if id(hint) in seen:
             continue
         seen[id(hint)] = hint  # The reference prevents reuse of the id.
@@ -205,17 +231,13 @@ def _collect_classes(
             name = get_class_name(hint)
             if name not in found or is_resolvable(hint):
                 found[name] = hint
-            # A name cannot say which of the classes from one factory a result has.
-            subclasses: Iterable[type] = filterfalse(
-                is_generated, type.__subclasses__(hint)
-            )
-            todo += *subclasses, _get_generic_origin(hint)
-            todo += _read_field_hints(hint)
+            subclasses += type.__subclasses__(hint)
+            todo += _get_generic_origin(hint), *_read_field_hints(hint)
             for function in list_cached_properties(hint).values():
                 todo += _read_return_hint(function)
         else:
             todo += get_args(hint)  # list[User] is a class as well
-    return found
+    return named, found
 
 
 def _find_redefined(hint: object, scope: dict[str, Any]) -> object:

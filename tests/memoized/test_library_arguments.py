@@ -155,6 +155,17 @@ def test_a_result_never_comes_back_as_another_class_of_its_name(cache, caplog):
     assert 1 == caplog.text.count("cannot find by its name")
 
 
+def test_a_subclass_from_a_factory_is_stored_with_its_definition(cache):
+    def read() -> Search:
+        return schema()
+
+    for unit in ("kg", "lb"):  # As in two processes, which know one class each.
+        schema = pydantic.create_model("Weight", __base__=Search, unit=(str, unit))
+        cached = memoize(cache.node.cache("far", near_ttl=0), read)
+        assert schema() == cached() == cached.peek()
+        schema.__qualname__ = "Gone"
+
+
 @pytest.mark.parametrize("size", [4070, 5000, 70_000])
 def test_framework_stores_take_long_keys(size):
     from dogpile.cache import make_region
