@@ -281,7 +281,7 @@ def _shorten_text(data: bytes, details: _Details) -> bytes:
 
 
 @native.encoder
-def _encode_if_compiled(_value: object) -> bytes:
+def encode_if_compiled(_value: object) -> bytes:
     """Return the key of *value* if the compiled encoder can make it; else nothing."""
     return b""
 
@@ -289,10 +289,10 @@ def _encode_if_compiled(_value: object) -> bytes:
 def _encode_list(values: list[Any], depth: int, details: _Collected) -> bytes:
     is_allowed = details is not None and depth < MAX_KEY_DEPTH
     if is_allowed and _FLAT_TYPES.issuperset(map(type, values)):
-        if data := _encode_if_compiled(values):
+        if data := encode_if_compiled(values):
             return data
         starts = range(0, len(values), _FLAT_SLICE)
-        parts = [_encode_if_compiled(values[at : at + _FLAT_SLICE]) for at in starts]
+        parts = [encode_if_compiled(values[at : at + _FLAT_SLICE]) for at in starts]
         if all(parts):
             return b"[" + b"".join(part[1:] for part in parts)
     return _encode_elements(b"[", values, depth, details, _index)

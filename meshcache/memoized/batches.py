@@ -37,6 +37,7 @@ from typing import (
 from meshcache.codec.keys import (
     Detailed,
     encode_argument,
+    encode_if_compiled,
     join_elements,
     strip_details,
 )
@@ -60,7 +61,6 @@ from meshcache.operations.loads.batch import Batch, load_many
 from meshcache.operations.loads.single import has_chosen_timeout, resolve_load_timeout
 from meshcache.operations.lookups import PLAIN_TYPES
 from meshcache.operations.options import Settings
-from meshcache.operations.reads import check_distinct
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import delete_many
@@ -72,8 +72,8 @@ Named: TypeAlias = dict[str, Any]
 
 
 _OWN_NEAR_KEYS: Final = frozenset({int, str})
-_SHORT_TEXT: Final = 700
-"""Characters that fit a key beside the longest name, at four bytes each."""
+_SHORT_BYTES: Final = 2800
+"""The size of an encoding that fits a key beside the longest name."""
 
 
 @final
@@ -100,12 +100,12 @@ class _Parameters:
             )
         self.is_method: Final = len(required) > 1 and listed[0].name in RECEIVER_NAMES
         del listed[self.is_method]
-        self.has_further: Final = bool(listed)
+        self._are_optional = all(p.default is not p.empty for p in listed)
         self._further = signature.replace(parameters=listed)
 
     def bind(self, args: Bound, kwargs: dict[str, Any]) -> tuple[Named, Named]:
         """Return the further arguments that differ from the defaults, and the rest."""
-        if not (args or kwargs or self.has_further):
+        if self._are_optional and not (args or kwargs):
             return {}, {}
         given = self._further.bind(*args, **kwargs).arguments
         known = self._further.parameters
@@ -128,12 +128,16 @@ def _encode_in_order(value: object) -> Detailed:
     return Detailed(encoding, join_elements(list_dict_orders(value, [])))
 
 
-def _are_short(keys: Sequence[Any]) -> bool:
-    """Return whether *keys* are ids or short text, which a region encodes itself."""
+def _are_short(keys: list[Any]) -> bool:
+    """Return whether *keys* are short built-in data, which a region encodes itself."""
+    if 0 < len(encode_if_compiled(keys)) <= _SHORT_BYTES:
+        return True
     types = set(map(type, keys))
     if types == {str}:
-        return max(map(len, keys)) <= _SHORT_TEXT
-    return types == {int} and max(map(int.bit_length, keys)) <= _SHORT_TEXT
+        return 4 * max(map(len, keys)) <= _SHORT_BYTES
+    if types == {int}:
+        return max(map(int.bit_length, keys)) <= _SHORT_BYTES
+    return all(0 < len(encode_if_compiled(key)) <= _SHORT_BYTES for key in keys)
 
 
 @final
@@ -174,8 +178,6 @@ class _Call:
         runtime = region.runtime or region.bind()
         if not self._is_short:
             self._located = self._locate_all(keys)
-            if len(self._located) < len(keys):
-                check_distinct(encode_argument, keys)
         return runtime, load_many(region, runtime, self._make_batch(runtime))
 
     def delete(self) -> tuple[Runtime | None, Steps[int]]:

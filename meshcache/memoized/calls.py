@@ -45,7 +45,7 @@ from meshcache.memoized.notices import explain_invalid_key, is_invalid_key
 from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.lookups import PLAIN_TYPES, are_plain
 from meshcache.operations.options import Settings
-from meshcache.operations.region import MIN_CALL_KEY, Region
+from meshcache.operations.region import MIN_CALL_KEY
 
 Spelling: TypeAlias = tuple[int | str | bytes, ...]
 
@@ -252,18 +252,6 @@ def build_key(prefix: bytes, encoding: bytes | Detailed, spelling: Spelling) -> 
     return prefix + encoded
 
 
-def locate_call(
-    region: Region, whole: bytes, encoding: bytes | Detailed, near_key: object
-) -> tuple[object, bytes]:
-    """Return the keys of a call in the near cache and in the store.
-
-    The latter replaces a *near_key* that may keep a large argument alive.
-    """
-    full = region.shorten_key(whole)
-    is_small = full is whole and (type(encoding) is bytes or near_key is encoding)
-    return near_key if is_small else full, full
-
-
 def encode_briefly(argument: object) -> bytes:
     """Return bytes of a bounded size that identify an argument."""
     encoding = encode_argument(argument)
@@ -278,13 +266,16 @@ def _refuse_key(key: object, /, *_args: object, **_kwargs: object) -> object:
 
 def has_object_arguments(arguments: Sequence[object]) -> bool:
     """Whether an argument is more than built-in data, or a driver's form of it."""
+    if _SCALARS.issuperset(map(type, arguments)):
+        return False
     types = set(map(type, arguments))
     for cls in types:
         if cls not in _DATA_TYPES and find_standard_class(cls) is not UUID:
             return True
-    return not types.isdisjoint(CONTAINER_TYPES) and contains_objects(
-        [each for each in arguments if type(each) in CONTAINER_TYPES]
-    )
+    for each in arguments:
+        if type(each) in CONTAINER_TYPES and contains_objects(each):
+            return True
+    return False
 
 
 def _has_own_signature(function: Any) -> bool:
@@ -338,7 +329,8 @@ def list_dict_orders(value: Any, orders: list[bytes]) -> list[bytes]:
     cls = type(value)
     if cls is dict:
         if len(value) > 1:
-            orders.append(strip_details(encode_argument(tuple(value))))
+            order = encode_argument(tuple(value))
+            orders.append(order if isinstance(order, bytes) else order.encoded)
         children = value.values()
     elif cls in {list, tuple} or _is_named_tuple(cls):
         children = value

@@ -17,14 +17,12 @@ from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import Bound
 from meshcache.memoized.calls import (
-    ENCODINGS,
     Call,
     CallKeys,
     Spelling,
     build_key,
     has_object_arguments,
     is_mutable,
-    locate_call,
 )
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import get_call_target
@@ -113,7 +111,15 @@ class Memo:
         prefix = self._get_prefix(has_objects=is_stored and call.has_objects)
         encoding = self.keys.encode(call)
         whole = build_key(prefix, encoding, call.spelling)
-        return locate_call(self.region, whole, encoding, call.near_key)
+        return self._shorten(whole, encoding, call.near_key)
+
+    def _shorten(
+        self, whole: bytes, encoding: bytes | Detailed, near_key: object
+    ) -> tuple[object, bytes]:
+        """Return both keys, replacing a *near_key* that may keep much data alive."""
+        full = self.region.shorten_key(whole)
+        is_small = full is whole and (type(encoding) is bytes or near_key is encoding)
+        return near_key if is_small else full, full
 
     async def prepare(self, call: Call) -> None:
         """Compute the fingerprint of *call* without blocking the event loop."""
@@ -137,8 +143,7 @@ class Memo:
         key = self.keys.canonical_key(bound)
         if type(key) is not bytes and type(key) is not Detailed:
             return MISSING  # The wrapper has already read the local caches.
-        value = near_value(region, key)
-        if value is not MISSING:
+        if region.entries and (value := near_value(region, key)) is not MISSING:
             return value
         near_key: object = key
         if spelling := self.keys.spell(bound, key, values[-1]):
@@ -173,7 +178,7 @@ class Memo:
         else:
             full = build_key(prefix, encoding, spelling)
         if len(full) > region.max_key_bytes or type(encoding) is Detailed:
-            near_key, full = locate_call(region, full, encoding, near_key)
+            near_key, full = self._shorten(full, encoding, near_key)
             if (value := near_value(region, near_key)) is not MISSING:
                 return value
         value = read_host(region, runtime, near_key, None, monotonic(), full)
@@ -224,17 +229,17 @@ class Memo:
     def _read_local(self, runtime: Runtime | None, call: Call) -> Any:
         if runtime is None:
             return MISSING
-        region, key = self.region, call.near_key
-        value = near_value(region, key)
-        if value is MISSING and (
-            type(call.canonical) not in ENCODINGS or self._has_seen(call.bound)
-        ):
-            has_objects, encoding = call.has_objects, self.keys.encode(call)
-            prefix = (
-                self._get_prefix(has_objects=True) if has_objects else region.prefix
-            )
-            return self._read_encoded(runtime, key, prefix, encoding, call.spelling)
-        return value
+        region, key, encoding = self.region, call.near_key, call.canonical
+        if region.entries and (value := near_value(region, key)) is not MISSING:
+            return value
+        prefix = region.prefix
+        if type(encoding) is not bytes and type(encoding) is not Detailed:
+            encoding = self.binder.encode(call.bound)
+        elif not self._has_seen(call.bound):
+            return MISSING
+        elif has_object_arguments(call.bound):
+            prefix = self._get_prefix(has_objects=True)
+        return self._read_encoded(runtime, key, prefix, encoding, call.spelling)
 
     def request_for(
         self, runtime: Runtime, /, *args: Any, **kwargs: Any

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
+from meshcache.codec.keys import encode_argument
 from meshcache.engine.ops import Outcome
 from meshcache.hashing import key_hash
 from meshcache.model import MISSING
@@ -168,12 +169,16 @@ def load_many(
         KeyRefused: two distinct cache keys are equal in a dict.
         LoadError, LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
     """
-    if batch.call is None:
-        check_distinct(region.near_key, batch.keys)
+    try:
+        keys = [*dict.fromkeys(batch.keys)]
+    except TypeError:
+        keys = []  # The check raises, and explains a key without an encoding.
+    if len(keys) < len(batch.keys):
+        check_distinct(encode_argument if batch.call else region.near_key, batch.keys)
     if not batch.timeout:
         batch = batch._replace(timeout=resolve_load_timeout(runtime, 0))
     try:
-        return (yield from _BatchLoad(region, batch, read=True).execute(runtime))
+        return (yield from _BatchLoad(region, batch, read=True).execute(runtime, keys))
     except Exception:
         region.counters.raised()
         raise
@@ -199,14 +204,18 @@ class _BatchLoad:
         self._may_wait = True
         self._claims = LeaseClaims()
 
-    def execute(self, runtime: Runtime | None) -> Steps[dict[Any, Any]]:
-        """Find or load all keys, and count them."""
-        region, keys = self.region, list(dict.fromkeys(self.batch.keys))
+    def execute(
+        self, runtime: Runtime | None, keys: list[Any]
+    ) -> Steps[dict[Any, Any]]:
+        """Find or load the distinct *keys*, and count them."""
+        region = self.region
         values: dict[Any, Any] = {}
         if runtime is not None:
             if region.freshness.audit:
                 yield from self._audit_sample(runtime, keys)
             self._read_local(runtime, keys, values)
+            if [*values] == keys:
+                return values
         missing = [
             self._describe_key(runtime, key) for key in keys if key not in values
         ]
