@@ -456,6 +456,22 @@ def test_a_litestar_header_parameter_is_part_of_the_key(get):
     assert "age" in answers[-1].headers
 
 
+@pytest.mark.parametrize("size", [5000, 70_000])
+def test_long_keys_have_a_page_each(app, get, size):
+    users, rendered = iter("abab"), []
+
+    @app.get("/")
+    @cached(60, key=lambda user: "t" * size + user)
+    async def index(user: Annotated[str, Depends(lambda: next(users))]):
+        rendered.append(user)
+        return user
+
+    answers = [get(app) for _ in range(4)]
+
+    assert [*"abab"] == [answer.json() for answer in answers]
+    assert [*"ab"] == rendered
+
+
 def test_each_kind_of_route_reports_its_cache_status(app, get):
     def identify(request: Request):
         return None

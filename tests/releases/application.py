@@ -1,5 +1,6 @@
 """An application that runs on any release and evaluates one expression per line."""
 
+import asyncio
 import itertools
 import json
 import logging
@@ -117,6 +118,20 @@ def start_loads(name, value):
     may_finish.clear()
     loading.clear()
     loads[:] = [pool.submit(call, key) for key in range(10)]
+
+
+def start_stalled_load(name, key):
+    """Load a key in a child task that blocks its event loop until `finish_loads`."""
+
+    async def block():
+        loading.append(key)
+        return may_finish.wait(60) and "first"
+
+    async def load():
+        return await asyncio.create_task(block())
+
+    call = cache(name).aget_or_load(key, load)
+    loads[:] = [pool.submit(asyncio.run, call)]
 
 
 def finish_loads():

@@ -345,9 +345,26 @@ def test_callers_wait_for_the_loads_of_the_other_release(start, previous):
         assert waiter("finish_loads()") == ["first", "failed"] * 5
 
 
+def test_an_owner_of_the_other_release_replaces_a_stalled_load(start, previous):
+    both = start(previous, own_host=True), start(CHECKOUT, own_host=True)
+    settle(*both)
+
+    for owner, stalled in (both, both[::-1]):
+        key = owner("next(k for k in range(99) if node.owner('a', k) == node.me)")
+        stalled(f"start_stalled_load('a', {key})")
+        stalled.expect("loading", [key])
+
+        assert "second" == owner(f"cache('a').get_or_load({key}, lambda: 'second')")
+        assert ["first"] == stalled("finish_loads()")
+        for each in both:
+            each.expect(f"cache('a').get({key})", "second")
+
+
 def test_both_releases_find_and_invalidate_the_same_results(start, previous):
     both = [start(each, max_key_bytes="32KiB") for each in (previous, CHECKOUT)]
     settle(*both)
+
+    both[1]("database.update(price=0), prices([7], 'NOK')")  # It is in the record.
 
     for price, (loader, other) in enumerate((both, both[::-1])):
         loader(f"database.update(price={price}), list_quotes(), quote(Label)")
