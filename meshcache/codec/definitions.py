@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterator
 from enum import Enum
 from functools import cached_property, lru_cache
+from inspect import getattr_static
 from types import (
     CodeType,
     FunctionType,
@@ -64,13 +65,20 @@ def distinguish_class(cls: Any, name: str) -> bytes:
     if not is_python_class(cls):
         return b""
     is_registered = ":" not in name
-    if is_registered or is_resolvable(cls) or find_class(name) is cls:
+    is_global = is_resolvable(cls) or find_class(name) is cls or _is_decorated(cls)
+    if is_registered or is_global:
         first = _find_first(cls, name)
         if first is cls or (
             first is not None and _digest_class(first) == _digest_class(cls)
         ):
             return b""
     return _digest_class(cls)
+
+
+def _is_decorated(cls: type[Any]) -> bool:
+    """Return whether its name leads to its instance or wrapper, as a singleton's."""
+    found = getattr_static(sys.modules.get(cls.__module__), cls.__qualname__, None)
+    return type(found) is cls or getattr_static(found, "__wrapped__", None) is cls
 
 
 def _find_first(cls: type[Any], name: str) -> Any:

@@ -42,7 +42,6 @@ changing it would make a running cluster's entries unreachable.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from enum import Enum
 from functools import lru_cache, partial
 from marshal import dumps
@@ -75,6 +74,7 @@ from meshcache.codec.scalars import SCALARS, Scalar, find_standard_class
 from meshcache.codec.types import find_converter_by_name, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
+from meshcache.interrupts import is_interrupt
 from meshcache.redaction import redact_key
 
 if TYPE_CHECKING:
@@ -524,10 +524,13 @@ def _add_attributes(
         if name not in fields:
             own = _Details()
             own.is_attribute = True
-            with suppress(_UnsupportedKey):  # A lock or a logger is not content.
-                details.append(
-                    (name, digest_key(_encode(item, depth + 1, own)), own[:])
-                )
+            try:
+                encoded = _encode(item, depth + 1, own)
+            except Exception as error:  # A lock or an unsaved row is not content.
+                if is_interrupt(error):
+                    raise
+            else:
+                details.append((name, digest_key(encoded), own[:]))
                 details.are_needed = True
 
 

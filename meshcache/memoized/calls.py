@@ -242,6 +242,13 @@ class CallKeys:
         except Exception:  # noqa: BLE001 - the mutated arguments have no key
             return False
 
+    def has_same_objects(self, call: Call) -> bool:
+        """Whether no `__cache_key__` in *call* now names another object."""
+        with suppress(Exception):  # A row has no key once its session has closed.
+            now = self.identify(call.args, call.kwargs)
+            return (now.encoded or now.canonical) == (call.encoded or call.canonical)
+        return True
+
 
 def build_key(prefix: bytes, encoding: bytes | Detailed, spelling: Spelling) -> bytes:
     """Return the whole key of a call, however long, given its region's prefix."""

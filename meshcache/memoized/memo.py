@@ -280,8 +280,10 @@ class Memo:
         mutable = [*filter(is_mutable, call.bound)]
         request.matches_key, request.copy_result = matches, bool(mutable)
         request.snapshot = partial(self._snapshot, call)
-        if call.has_mutable_objects or not (mutable or self._settings.key):
+        if call.has_mutable_objects:
             request.fits_key = matches
+        elif not mutable and self._settings.key is None:
+            request.fits_key = partial(self.keys.has_same_objects, call)
         elif mutable and self.is_async:
             watch = SuspensionWatch(mutable)
             function = watch.wrap(self.function)

@@ -13,11 +13,13 @@ from array import array
 from collections import UserList, deque, namedtuple
 from dataclasses import InitVar, dataclass, make_dataclass
 from enum import Enum, StrEnum
+from functools import lru_cache
 from types import SimpleNamespace
 
 import pytest
 
 from meshcache import MISSING, KeyRefused, ValueTooLarge
+from meshcache.codec.keys import encode_argument, encode_key
 from meshcache.testing import isolated, time_travel
 from tests.memoized import generated_calls
 from tests.memoized.generated_calls import Box
@@ -205,6 +207,41 @@ def test_a_function_may_change_its_own_containers(cache, options, pauses):
     assert [1] == finish(cached(ids := [2, 1], {"limit": 1}))
     assert [1] == finish(cached([2, 1], {"limit": 1}))
     assert ([1, 2], 1) == (ids, cached.cache_info().misses)
+
+
+@dataclass(frozen=True)
+class Report:
+    year: int = 2026
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "loads"),
+    [
+        (Report, lambda self: vars(self).update(total=1), 1),
+        (Shop, lambda self: vars(self).clear(), 1),
+        (Shop, lambda self: vars(self).update(city="Rome"), 2),
+    ],
+)
+def test_a_method_is_stored_unless_self_gets_another_key(cache, make, change, loads):
+    cached = memoize(cache, change)
+    cached(make()), cached(make())
+
+    assert loads == cached.cache_info().misses
+
+
+@lru_cache
+class Singleton(Shop):
+    lock = threading.Lock()
+
+
+def test_a_decorated_class_counts_by_its_name():
+    assert encode_key(Singleton()) == encode_argument(Singleton())
+
+
+def test_an_attribute_whose_key_raises_is_not_content():
+    vars(report := Report()).update(shop=object.__new__(Shop))
+
+    assert encode_key(report) == encode_argument(report)
 
 
 def test_a_function_may_use_up_what_its_key_reads(cache):
