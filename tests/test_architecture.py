@@ -34,7 +34,9 @@ BLOCKING = re.compile(
 threads that do so at the same time can wait for each other for ever."""
 
 
-@pytest.mark.parametrize("folder", ["transport", "discovery", "host", "runtime"])
+@pytest.mark.parametrize(
+    "folder", ["transport", "discovery", "host", "runtime", "lifecycle"]
+)
 def test_node_threads_call_nothing_that_gevent_patches(folder):
     calls = [
         f"{path.name}: {found[0]}"
