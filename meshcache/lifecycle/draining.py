@@ -17,6 +17,7 @@ from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.host import lingering
 from meshcache.lifecycle.shutdown import (
+    Expect,
     Notice,
     Outcome,
     Progress,
@@ -157,6 +158,8 @@ class Drainer:
                 runtime.retire()
         elif machine.outcome is Outcome.FINISHED and notice.is_final and view.is_last():
             self._warn_of_stranded_entries()
+            if Expect.NEW_HOST in notice.expects:  # It is not just being recycled.
+                runtime.abandon_restart()
         return left
 
     def _hand_over(

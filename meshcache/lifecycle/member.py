@@ -76,7 +76,8 @@ class ClusterRunner(Runner):
         self.needs_housekeeping: Callable[[], bool] = lambda: False
         self._urgency_check_at = 0.0
         self._config = config
-        self._kind, self._rank = kind, rank_process(kind, is_in_server=is_in_server())
+        self._kind, self._rank = kind, 0
+        self._update_rank()
         self._on_event = on_event
         self._starting = ChangeNotifier()
         self._startup: BaseException | None = None
@@ -319,7 +320,13 @@ class ClusterRunner(Runner):
         serves = self._kind is not ProcessKind.SCRIPT and not watcher.is_guessing
         if self._handle.path and (serves or self._has_written()):
             cluster, path = self._config.cluster, self._handle.path
-            supersede_other_secrets(cluster, path, self._rank if serves else 0)
+            supersede_other_secrets(cluster, path, self._update_rank if serves else int)
+
+    def _update_rank(self) -> int:
+        """Return this process's rank, which rises when it begins to serve."""
+        rank = rank_process(self._kind, is_in_server=is_in_server())
+        self._rank = max(self._rank, rank)
+        return self._rank
 
     def _check_store(self, *, is_thorough: bool) -> None:
         """Restart the node if it can no longer use its store."""

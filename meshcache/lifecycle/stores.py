@@ -7,7 +7,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
@@ -195,11 +195,13 @@ def label_store(folder: Path, names: Sequence[str]) -> None:
         _write_label(folder, names[0])
 
 
-def supersede_other_secrets(cluster: str, folder: Path, rank: int) -> None:
+def supersede_other_secrets(
+    cluster: str, folder: Path, find_rank: Callable[[], int]
+) -> None:
     """Remove a cluster's unused stores but the one in *folder*, or warn of them.
 
     They miss every invalidation from now on, so a rollback should not find them. But a
-    process of a lower *rank* than a store's is a job that lacks the secret, and under
+    process of a lower rank than a store's is a job that lacks the secret, and under
     the default name, another secret is likely to be another application's.
     """
     name = re.escape(directory_path(cluster, "/", os.environ).name)
@@ -211,7 +213,7 @@ def supersede_other_secrets(cluster: str, folder: Path, rank: int) -> None:
         )
         for other in filter(is_secure, others):
             needed = max(_read_word(other, SharedHeader.RANK), 1)
-            if cluster != "default" and rank >= needed:
+            if cluster != "default" and find_rank() >= needed:
                 remove_superseded_store(other, OTHER_KEY)
             elif other not in _warned_stores and is_unused(other):
                 _warned_stores.add(other)

@@ -532,6 +532,10 @@ class Runtime:
         """Tell the other hosts if this one keeps nothing."""
         self._driver.post(Engine.end_handover)
 
+    def abandon_restart(self) -> None:
+        """Have the application's next start wait for the other hosts afresh."""
+        self._driver.post(lambda engine, _now: engine.abandon_restart())
+
     def end_probation(self) -> None:
         """Make the node take partitions, and wait until it has; see `Probation`."""
         probation = self._engine.probation

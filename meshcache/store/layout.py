@@ -156,7 +156,7 @@ class SharedHeader:
     RANK: Final = 448  # See `Shared`, for these four. Release 0.8 leaves them alone.
     EMPTIED_AT: Final = 449
     RESUMED_AT: Final = 450
-    UNREPLACED: Final = 451
+    COLD_START_UNTIL: Final = 451
 
 
 PROCESSES_AT: Final = PAGE

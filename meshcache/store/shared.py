@@ -101,8 +101,8 @@ class Shared:
     """When the application, rather than a job, last began to wait in a restart."""
     emptied_at_ms = SharedWord[int](SharedHeader.EMPTIED_AT)
     """When an earlier store handed everything over, until its takers are back; or 0."""
-    is_unreplaced = SharedWord[int](SharedHeader.UNREPLACED)
-    """Whether no other host has served the partitions that are dormant here."""
+    cold_start_until_ms = SharedWord[int](SharedHeader.COLD_START_UNTIL)
+    """If this host has restarted while no other served, until when that matters."""
     rank = SharedWord[int](SharedHeader.RANK)
     """The highest `rank_process` of those that have held keys here."""
     tag_version = SharedWord[int](SharedHeader.TAGGED)

@@ -9,6 +9,7 @@ import pytest
 from meshcache.config.timers import FOUNDING_TIMEOUT
 from meshcache.engine.recovery.holders import must_wait
 from meshcache.engine.replication import follower
+from meshcache.lifecycle.shutdown import TOLD
 from meshcache.testing.network import Conditions
 from meshcache.wire.recovery import Standing
 from tests.engine.calls import KEYS, OLD, call, start
@@ -90,6 +91,28 @@ def test_a_host_that_never_returns_is_awaited_once_and_not_by_every_cache(world)
     await_exit(mesh)
 
     assert [kept] == read_at_start(mesh, "host-0", "host-1") != [{}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_job", [False, True])
+def test_a_brief_run_on_an_emptied_host_leaves_the_wait_whole(world, is_job):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    call(mesh, "host-0", "aset_many", OLD)
+    for host in mesh.places:
+        mesh.drain_host(host)
+        mesh.simulator.advance(3.0)
+    await_exit(mesh)
+    mesh.lazy_hosts = {"host-0"} if is_job else set()
+    assert ([{}] if is_job else []) == read_at_start(mesh, "host-0")
+    mesh.drain_host("host-0", expects=TOLD)
+    await_exit(mesh)
+    mesh.lazy_hosts.clear()
+    mesh.simulator.advance(FOUNDING_TIMEOUT)
+
+    found = read_at_start(mesh, "host-0")
+
+    assert [OLD] == read_at_start(mesh, "host-1") == found
 
 
 WAITING = Standing(0, 0, True, True, False, 0, 0, 0)

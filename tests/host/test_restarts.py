@@ -313,6 +313,14 @@ def test_a_process_without_the_secret_only_warns(machine, monkeypatch, caplog, o
     assert machine.read(secret="a" * 20, **name) == SESSIONS
 
 
+def test_an_application_that_reads_before_it_starts_is_no_job(machine):
+    machine.populate(secret="a" * 20)
+    Cache("sessions", node=(node := machine.node(secret="b" * 20))).get(1)
+    node.start().stop()
+
+    assert {} == machine.read(secret="a" * 20)
+
+
 def test_a_host_that_has_handed_over_waits_for_the_taker(
     machine, tmp_path, free_port, until
 ):

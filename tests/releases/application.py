@@ -7,6 +7,7 @@ import logging
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -46,14 +47,15 @@ def price(number, options, **keywords):
     return globals()["database"]["price"]
 
 
-@cache("functions").memoize_many(identity="code")
-def prices(keys, currency="EUR"):
-    return dict.fromkeys(keys, database["price"])
+with suppress(TypeError, AttributeError, meshcache.ConfigError):  # Early releases.
 
+    @cache("functions").memoize_many(identity="code")
+    def prices(keys, currency="EUR"):
+        return dict.fromkeys(keys, database["price"])
 
-@cache("functions").memoize(identity="code")
-def quote(argument):
-    return database["price"]
+    @cache("functions").memoize(identity="code")
+    def quote(argument):
+        return database["price"]
 
 
 KEYS = [7, "tea", "t" * 3900, "t" * 20_000, (1, 2.5), UUID(int=7), Point(1, 2), Point]

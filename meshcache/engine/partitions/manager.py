@@ -433,7 +433,7 @@ class PartitionManager:
         def change(partition: int, word: int) -> int:
             if word & INCOMPLETE or since[partition] > version:
                 return word
-            self.store.shared.is_unreplaced = False
+            self.store.shared.cold_start_until_ms = 0
             table.alone_since = table.alone_since or alone_since
             self._ledger.mark_dormant(partition)
             return apply_event(word, PartitionEvent.GIVE)

@@ -8,7 +8,8 @@ The holders are the hosts that were listed until the stop, or were still handing
 A host that has handed everything over needs no list: the hosts that took its entries
 wait for each other, so it waits until one of them has finished.
 
-A job waits like the application, but leaves these facts as it has found them.
+A job waits only for hosts that stopped with the last run, since a deploy may be waiting
+for the job. It leaves these facts on record for the application.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final, final
 
-from meshcache.config.timers import FOUNDING_TIMEOUT, OWNER_TIMEOUT
+from meshcache.config.timers import FOUNDING_TIMEOUT, OWNER_TIMEOUT, RESTART_TIMEOUT
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import list_leavers
 from meshcache.engine.partitions.sets import States
 from meshcache.model import knows_host_emptied, store_of
-from meshcache.store.recovery.restart import has_share, is_blank
+from meshcache.store.recovery.restart import has_share
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import HostEmptied, Standing
 
@@ -67,17 +68,19 @@ class Holders:
         self._cluster = cluster
         self._shared = shared = manager.store.shared
         self._outbox = manager.outbox
-        self._rank = rank
-        # A recycled worker may end sooner, so the next one goes on with the same wait.
+        self._rank, self._is_abandoned = rank, False
+        # After a recycled or crashed worker, the next one goes on with the same wait.
         if rank >= shared.rank and shared.resumed_at_ms < shared.is_restarting:
             shared.resumed_at_ms = max(int(1000 * context.now), shared.is_restarting)
 
     def are_awaited(self, standings: Mapping[int, Standing]) -> bool:
-        """Apply `must_wait`. Later jobs do not repeat the wait of the first."""
+        """Apply `must_wait`."""
         shared, now = self._shared, self._context.now
+        if self._is_abandoned and not any(s.serves for s in standings.values()):
+            return True
         is_resumed = shared.resumed_at_ms >= shared.is_restarting
         holders = self._list_recent() | (self._list_marked() if is_resumed else set())
-        is_emptied = shared.emptied_at_ms and (is_resumed or is_blank(shared))
+        is_emptied = shared.emptied_at_ms and is_resumed
         return bool(self._context.config.seeds) and must_wait(
             standings,
             holders,
@@ -85,10 +88,16 @@ class Holders:
             now - max(shared.resumed_at_ms, shared.is_restarting) / 1000,
         )
 
+    def abandon_wait(self) -> None:
+        """Leave a whole new wait to the next start, because the application stops."""
+        self._shared.resumed_at_ms, self._is_abandoned = 0, True
+
     def end_wait(self, standings: Mapping[int, Standing]) -> None:
         """Keep what is missing on record, until the application serves without it."""
         shared = self._shared
-        shared.is_unreplaced = not any(each.serves for each in standings.values())
+        is_cold = not any(each.serves for each in standings.values())
+        until_ms = int(1000 * (self._context.now + RESTART_TIMEOUT))
+        shared.cold_start_until_ms = until_ms if is_cold else 0
         emptied_for = self._context.now - shared.emptied_at_ms / 1000
         if not must_wait(standings, (), emptied_for, 0.0):
             shared.emptied_at_ms = 0
