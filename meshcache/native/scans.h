@@ -76,7 +76,8 @@ sample_dead_bytes(const entries *self, double now)
         size_t length = entries_key_at(self, offset, &key);
         uint64_t meta = length ? meta_at(self, offset) : RETIRED;
         uint64_t start = (offset - ring_first(self, MAIN)) * UNIT;
-        if (meta & RETIRED || point * spacing - start >= extent(meta))
+        if (meta & (RETIRED | PAD) || point * spacing - start >= extent(meta) ||
+            start + extent(meta) > self->words[MAIN + ROOM])
             continue;
         uint64_t hashed = hash_of(key, length);
         uint64_t version = 0;

@@ -15,7 +15,14 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.accounts import PINNED, UNASSIGNED
 from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, UNIT, WAYS, Ring, Words
-from meshcache.store.record import ACCOUNT_SHIFT, RETIRED, account_of, extent, hash_of
+from meshcache.store.record import (
+    ACCOUNT_SHIFT,
+    PAD,
+    RETIRED,
+    account_of,
+    extent,
+    hash_of,
+)
 from meshcache.store.shares import divide_memory
 from meshcache.store.tags import TagWord
 
@@ -86,17 +93,16 @@ def _sample_dead_bytes(entries: Entries, now: float) -> int:
     next sample has the same points.
     """
     main, dead = entries.main, 0
-    spacing = main.sample_spacing
+    spacing, room = main.sample_spacing, main.words[Ring.ROOM]
     for point, offset in enumerate(main.samples.tolist()):
-        if not (key := entries.key_at(offset)):
-            continue
-        meta, hashed = entries.metas[offset], hash_of(key)
-        dead += (
-            not meta & RETIRED
-            and 0 <= point * spacing - (offset - main.first) * UNIT < extent(meta)
-            and entries.slot_of(hashed, offset) >= 0
-            and not entries.is_live(offset, key, hashed, now)
-        )
+        meta = entries.metas[offset] if main.first <= offset < entries.end else PAD
+        start = (offset - main.first) * UNIT
+        # An overwritten record can seem to end beyond *room*, where a read can SIGBUS.
+        is_at_point = start <= point * spacing < start + extent(meta) <= room
+        if is_at_point and not meta & (RETIRED | PAD):
+            hashed = hash_of(key := entries.key_at(offset))
+            if key and entries.slot_of(hashed, offset) >= 0:
+                dead += not entries.is_live(offset, key, hashed, now)
     return dead * spacing
 
 

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
 import pytest
 
 import meshcache
+from meshcache import native
 from meshcache.clock import monotonic, time_ns
+from meshcache.host import memory
 from meshcache.host.resize import resize_if_needed
 from meshcache.host.stores import open_store, remove_superseded_store
 from meshcache.store.layout import Layout, Words, count_segments
@@ -87,6 +93,28 @@ def test_a_discard_counts_only_the_entries_of_the_application(path, caplog):
     remove_superseded_store(place.path, "a test")
 
     assert "Discarded about 14 entries" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a tmpfs")
+@pytest.mark.parametrize("segment", [native.segment, lambda: None], ids=["C", "Python"])
+def test_a_store_that_cannot_grow_reads_only_reserved_memory(monkeypatch, segment):
+    """Any other read takes a page, or raises SIGBUS if the file system is full."""
+    monkeypatch.setattr(native, "segment", segment)
+    with TemporaryDirectory(dir="/dev/shm") as folder:
+        place = opened(open_store(Path(folder, "user", "cluster"), 16 * MB))
+
+        def fill(numbers):
+            for number in numbers:
+                write(place, b"c\0%d" % number, b"x" * (5000 + 7 * number))
+            return sum(file.stat().st_blocks for file in place.path.glob("[0-9]"))
+
+        reserved = fill(range(500))
+        monkeypatch.setattr(memory, "read_free_memory", lambda _: 0)
+        taken = fill(range(500, 1500))
+        place.leave()
+
+    assert 0 < reserved == taken
 
 
 def test_a_large_store_reserves_memory_in_small_steps(path):
