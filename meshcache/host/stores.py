@@ -92,6 +92,7 @@ from meshcache.store.maintenance import retire_dead
 from meshcache.store.record import Entry
 from meshcache.store.recovery.restart import (
     can_outlast_reboot,
+    has_share,
     prepare_restart,
     remove_queued_keys,
     succeed_emptied,
@@ -379,7 +380,8 @@ class StoreHandle:
 
     def _seal(self, path: Path) -> None:
         store = self.store
-        if store.is_locked_by_another_thread() or not discards.count_entries(path):
+        is_wanted = store.has_entries and has_share(store.shared)
+        if not is_wanted or store.is_locked_by_another_thread():
             return
         recovery = RecoveryState(store, map_recovery(store, path), monotonic())
         if can_outlast_reboot(recovery):

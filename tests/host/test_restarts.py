@@ -108,6 +108,15 @@ def test_each_size_keeps_the_entries_and_no_size_changes_nothing(machine):
     assert [] == machine.take_warnings()
 
 
+def test_a_store_with_only_the_records_of_a_migration_outlasts_a_reboot(machine):
+    with machine.node() as node:
+        node.cache("c (shadow)").set("key", 1)
+    machine.reboot()
+
+    with machine.node() as node:
+        assert 1 == node.cache("c (shadow)").get("key")
+
+
 def test_tags_counters_and_locks_work_after_a_rebuild(machine, change):
     machine.populate()
     with machine.node() as node:
