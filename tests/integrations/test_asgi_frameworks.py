@@ -371,6 +371,27 @@ def test_a_stale_page_is_sent_after_the_soft_timeout(expired, get, until):
     assert [1] == finished
 
 
+@pytest.mark.parametrize(
+    ("soft_timeout", "render_time", "reason"), [(0.02, 0.5, "stale"), (30, 0.1, "miss")]
+)
+@pytest.mark.slow
+def test_a_wait_with_a_soft_timeout_is_not_reported_as_a_hit(
+    expired, runner, soft_timeout, render_time, reason
+):
+    app = expired(
+        lambda: asyncio.sleep(render_time, Response("new")),
+        stale_if_error=600,
+        soft_timeout=soft_timeout,
+    )
+
+    async def visit():
+        return await asyncio.gather(ask(app), ask(app))
+
+    statuses = [each.headers["cache-status"] for each in runner.run(visit())]
+
+    assert 1 == sum(f"fwd={reason}; collapsed" in each for each in statuses), statuses
+
+
 def rename_included_route(monkeypatch):
     monkeypatch.setattr(routing, "_FASTAPI_EFFECTIVE_ROUTE_CONTEXT_KEY", "renamed")
 

@@ -18,10 +18,12 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.cache import Cache, Options
 from meshcache.clock import application_time_ns, monotonic
+from meshcache.codec.envelope import read_metadata
 from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.integrations.responses.rules import Page
 from meshcache.logs import Logger
+from meshcache.operations.freshness import Age
 from meshcache.operations.loads import single
 from meshcache.operations.reads import read_local
 from meshcache.operations.steps import arun
@@ -174,8 +176,17 @@ class PageStore:
 
         def record_wait(outcome: object) -> None:
             nonlocal has_waited
-            is_loaded = isinstance(outcome, ReadResult) and outcome.tier is Tier.FILL
-            has_waited |= is_loaded or isinstance(outcome, LoadFailed | TimedOut)
+            has_waited |= isinstance(outcome, LoadFailed | TimedOut)
+            if isinstance(outcome, ReadResult):
+                has_waited |= outcome.tier is Tier.FILL or awaits_refresh(outcome)
+
+        def awaits_refresh(got: ReadResult) -> bool:
+            if runtime is None or not region.freshness.soft_timeout:
+                return False
+            envelope = read_metadata(got.value)[0]
+            age = region.freshness.age(envelope, got.expires, monotonic(), 1.0)
+            has_failed = runtime.background.is_backing_off(request.op.key)
+            return age is Age.STALE_IF_ERROR and not has_failed
 
         async def load() -> tuple[Any, ...] | None:
             page = await render()
