@@ -115,7 +115,10 @@ def create_cgroup() -> Path:
     own = re.search(r"(?m)^0::(.*)", Path("/proc/self/cgroup").read_text())
     if not (mount and own and shutil.which("systemd-analyze")):
         pytest.skip("needs systemd and cgroup v2")
-    return Path(tempfile.mkdtemp(prefix="meshcache-", dir=mount[1] + own[1]))
+    parent, trial = mount[1] + own[1], ["unshare", "-fmpniuC", "--mount-proc", "true"]
+    if not os.access(parent, os.W_OK) or subprocess.call(trial):
+        pytest.skip("needs permission to create cgroups and namespaces")
+    return Path(tempfile.mkdtemp(prefix="meshcache-", dir=parent))
 
 
 @pytest.fixture(scope="module")
