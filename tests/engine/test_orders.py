@@ -115,6 +115,24 @@ def test_a_brief_run_on_an_emptied_host_leaves_the_wait_whole(world, is_job):
     assert [OLD] == read_at_start(mesh, "host-1") == found
 
 
+@pytest.mark.slow
+def test_a_job_after_a_crash_of_all_hosts_leaves_the_wait_whole(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    call(mesh, "host-0", "aset_many", OLD)
+    mesh.stop_host("host-0"), mesh.stop_host("host-1")
+    mesh.lazy_hosts.add("host-0")
+    mesh.add_worker("host-0")
+    mesh.simulator.advance(FOUNDING_TIMEOUT + 2)
+    mesh.drain_host("host-0")
+    await_exit(mesh)
+    mesh.lazy_hosts.clear()
+
+    found = read_at_start(mesh, "host-0")
+
+    assert found == read_at_start(mesh, "host-1") != [{}]
+
+
 WAITING = Standing(0, 0, True, True, False, 0, 0, 0)
 
 
