@@ -68,6 +68,8 @@ def distinguish_class(cls: Any, name: str) -> bytes:
     is_global = is_resolvable(cls) or find_class(name) is cls or _is_decorated(cls)
     if is_registered or is_global:
         first = _find_first(cls, name)
+        for base in filter(is_resolvable, cls.__mro__[1:]):
+            _find_first(base, get_class_name(base))  # A reload rebinds these too.
         if first is cls or (
             first is not None and _digest_class(first) == _digest_class(cls)
         ):
