@@ -12,7 +12,8 @@ number of workers.
 
 Every host reads all keys while it runs, and changes some when it starts. A run fails:
 
-- on an old value, unless a job has changed it whose host has yet to rejoin;
+- on an old value, unless a job has changed it whose host has yet to rejoin. If others
+  have begun to serve without that host, that takes a merge, as after a split;
 - on a miss, unless a host with entries has stayed away for 15 s after the first start;
 - on a call that still waits a second after all such hosts are back. One whose seeds
   all refuse is back after `request_timeout`, in which other hosts may find it;
@@ -36,6 +37,7 @@ from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import FOUNDING_TIMEOUT, OWNER_TIMEOUT
 from meshcache.engine.cluster.joining import Joining
+from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import partition_of
 from meshcache.lifecycle.shutdown import TOLD
@@ -222,7 +224,9 @@ class Site:
             if not (self.serving or self.run.has_dns):
                 self.back_at += self.mesh.config.request_timeout
         if host == self.job_host:
-            self.simulator.after(MAX_WAIT, lambda: setattr(self, "job_host", ""))
+            is_split = any(map(self.mesh.held, self.serving))
+            seconds = REUNION_TIMEOUT if is_split else MAX_WAIT
+            self.simulator.after(seconds, lambda: setattr(self, "job_host", ""))
         self.serving.add(host)
         seat = self.launch(number, self.run.workers)
         self.mesh.begin(seat.index, self.visit)

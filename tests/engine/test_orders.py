@@ -28,6 +28,10 @@ DEPLOYS = {
         "abc1ABC", (0, 6, 0.3, 0.5, 3.5, 0.5, 3.5), seed=940
     ),
     "two start together": Run("abcBA", (0, 0, 0.3, 0, 0), workers=2, seed=781),
+    "the seeds leave first": Run("aAbcBC", (0, 6.5, 0, 0, 1.7, 0), 1, False, 2, 0, 531),
+    "a worker leaves as they meet": Run(
+        "aAbcBC", (0, 3.5, 0.04, 6, 0.5, 1.7), 1, True, 2, 0, 312
+    ),
     "a start while the others stop": Run("abcABC", (0, 0.3, 0, 0.5, 6, 6), 1, True),
 }
 

@@ -137,6 +137,11 @@ class Joining:
                 return True
         return address.rpartition(":")[0] == self._context.me.address.rpartition(":")[0]
 
+    def _is_of_cluster(self, other: Member) -> bool:
+        """Return whether a node is an owner, a seed, or a worker that hands over."""
+        has_retired = other.incarnation and announces_serving(other.node_id)
+        return bool(other.weight or has_retired or other.address in self._dialled_at)
+
     def _knows_cluster(self) -> bool:
         context = self._context
         age = context.count_waited(context.started_at)
@@ -146,7 +151,7 @@ class Joining:
             for peer in self._peers
             if peer.member.host_id != context.me.host_id
         )
-        if any(other.weight or other.address in self._dialled_at for other in others):
+        if any(map(self._is_of_cluster, others)):
             self._met_at = min(
                 self._met_at, context.started_at if age < timeout else context.now
             )
