@@ -33,7 +33,7 @@ ROW_WORDS: Final = 16
 SLOTS: Final = 4
 """Backup hosts of one partition. The mover writes the first, the sender the rest."""
 
-MAX_CALM_MS: Final = 2000
+MAX_STABLE_MS: Final = 2000
 
 _ROW_BITS: Final = 10
 _ROW_MASK: Final = (1 << _ROW_BITS) - 1
@@ -168,8 +168,8 @@ class BackupTable:
     _added = SharedWord[int](0)
     any_slow_until_ms = SharedWord[int](1)
     """The latest `slow_until_ms` of any host, or 0 once that has passed."""
-    calm_until_ms = SharedWord[int](2)
-    """See `is_calm`. Release 0.5 may have left any number here."""
+    stable_until_ms = SharedWord[int](2)
+    """See `engine.cluster.stability`. Release 0.5 may have left any number here."""
 
     term = SharedWord[int](3)
     first_term = SharedWord[int](14)
@@ -217,9 +217,9 @@ class BackupTable:
         """Whether this host has left its partitions to its backups, as if dead."""
         return self.withdraw_reason == WithdrawReason.UNREACHABLE
 
-    def is_calm(self, now: float) -> bool:
-        """Return whether a node has just found all well; see `cluster.calm`."""
-        return 0 < self.calm_until_ms - int(now * 1000) <= MAX_CALM_MS
+    def is_stable(self, now: float) -> bool:
+        """Return whether a node has just found all well; `backups_is_calm` in C."""
+        return 0 < self.stable_until_ms - int(now * 1000) <= MAX_STABLE_MS
 
     # --- other hosts -------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class BackupTable:
 
     def track_hosts(self, listed: Collection[int]) -> None:
         """Give each listed host a row. Requires the lock of the shared part."""
-        self.calm_until_ms = 0  # A sibling may not know yet that a host has returned.
+        self.stable_until_ms = 0  # A sibling may not know yet that a host has returned.
         for store in listed:
             row = self.add_row(store, listed)
             row.dead_version = 0

@@ -382,7 +382,7 @@ class Store:
     def may_post(self, key: bytes, value: bytes, now: float) -> bool:
         """Return whether the caller of a loader should send this to the backups."""
         is_small = len(key) + len(value) <= MAX_POSTED_BYTES
-        return is_small and self.coherence.is_active and self.backups.is_calm(now)
+        return is_small and self.coherence.is_active and self.backups.is_stable(now)
 
     # --- between hosts -----------------------------------------------------------
 

@@ -8,15 +8,15 @@ worker reads 150 keys a second, at random, from when its host is ready until it 
 
 **deploy**: three hosts hold 2,000 results of a memoized function. One shuts down,
 and after a pause a new one starts, with an empty store; after another pause the next.
-Each replacement is followed by as long a time in which nothing happens (`calm`).
+Each replacement is followed by as long a time in which nothing happens (`quiet`).
 
-**join**: two hosts hold a million entries of 100 bytes, and a third one joins. Calm
+**join**: two hosts hold a million entries of 100 bytes, and a third one joins. Quiet
 are the times before and after that.
 
 All hosts share this machine's processors, and two interpreters that start would take
 both from all others, whatever they import. So until its nodes run, a new host gets only
 the time that is left over; with `--crowded` it competes from the first moment. The
-calm times of a deploy have such a start then, too: of a host that joins nobody.
+quiet times of a deploy have such a start then, too: of a host that joins nobody.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def deploy(
     keys: int, replacements: int, pause: float, *, aside: bool
 ) -> dict[str, Any]:
     """Replace one host after another."""
-    calm, during = Reads(keys, "load"), Reads(keys, "load")
+    quiet, during = Reads(keys, "load"), Reads(keys, "load")
     with three_hosts() as lab:
         start(lab, 1, 2, 3)
         lab.workers[0].do("load_all", keys)
@@ -122,7 +122,7 @@ def deploy(
                 start(lab, number, aside=aside)
                 with during.by(lab.hosts[number].workers):
                     time.sleep(pause)
-            with calm.by(lab.workers):
+            with quiet.by(lab.workers):
                 end = 2 * time.monotonic() - began
                 if not aside:
                     stranger(lab)
@@ -130,37 +130,37 @@ def deploy(
         print(file=sys.stderr)
         lab.workers[0].do("load_all", keys)
         again = lab.loads().total() - keys
-    return {"calm": calm.row(), "during": during.row(), "keys loaded again": again}
+    return {"quiet": quiet.row(), "during": during.row(), "keys loaded again": again}
 
 
 def join(keys: int, pause: float, *, aside: bool) -> dict[str, Any]:
     """Let a third host take its share."""
-    calm, during = Reads(keys, "get"), Reads(keys, "get")
+    quiet, during = Reads(keys, "get"), Reads(keys, "get")
     with three_hosts() as lab:
         lab.settings["MESHCACHE_MAX_BYTES"] = "256MB"
         start(lab, 1, 2)
         stay = lab.workers
         stay[0].do("fill", keys)
-        with calm.by(stay):
+        with quiet.by(stay):
             time.sleep(2 * pause)
         with during.by(stay):
             began = time.monotonic()
             start(lab, 3, aside=aside)
             took = time.monotonic() - began
-        with calm.by(stay):
+        with quiet.by(stay):
             time.sleep(2 * pause)
         share = lab.hosts[3].workers[0].do("entries")
-    rows = {"calm": calm.row(), "during": during.row()}
+    rows = {"quiet": quiet.row(), "during": during.row()}
     return rows | {"entries moved": share, "seconds": round(took, 1)}
 
 
 def show(name: str, result: dict[str, Any]) -> None:
     """Print a table, in milliseconds."""
-    calm, during = result.pop("calm"), result.pop("during")
-    ratio = {share: round(during[share] / calm[share], 2) for share in SHARES}
-    print(f"{name:8}" + "".join(f"{column:>9}" for column in calm))
-    for title, row in {"calm": calm, "during": during, "ratio": ratio}.items():
-        print(f"{title:8}" + "".join(f"{row.get(column, ''):>9}" for column in calm))
+    quiet, during = result.pop("quiet"), result.pop("during")
+    ratio = {share: round(during[share] / quiet[share], 2) for share in SHARES}
+    print(f"{name:8}" + "".join(f"{column:>9}" for column in quiet))
+    for title, row in {"quiet": quiet, "during": during, "ratio": ratio}.items():
+        print(f"{title:8}" + "".join(f"{row.get(column, ''):>9}" for column in quiet))
     print("; ".join(f"{what}: {number}" for what, number in result.items()))
 
 

@@ -38,10 +38,10 @@ SECRET = "a secret for this benchmark"
 PORT = 7946
 READY_WITHIN = 60.0
 KNOWN_WITHIN = 90.0
-CALM = 10.0
+WARM_UP = 10.0
 """Seconds between the start and the fault, so that starting up weighs on neither: a
 node that was late meanwhile stretches its own time-outs for some periods."""
-QUICK_CALM = 1.0
+QUICK_WARM_UP = 1.0
 
 sys.path[:0] = [str(HERE.parents[1] / "processes"), str(HERE.parents[2])]
 
@@ -182,7 +182,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def measure(
-    system: str, fault: str, count: int, binary: Path | None, calm: float
+    system: str, fault: str, count: int, binary: Path | None, warm_up: float
 ) -> dict[str, Any]:
     """Start a cluster, take its last member away, and see who notices when."""
     with places(fault, count) as (spots, network), ExitStack() as stack:
@@ -198,7 +198,7 @@ def measure(
             if spot is spots[0]:
                 wait(member.ready, READY_WITHIN)
         wait(lambda: sum(m.knows(count - 1) for m in members) == count, READY_WITHIN)
-        time.sleep(calm)
+        time.sleep(warm_up)
         victim, survivors = members[-1], members[:-1]
         at = time.time_ns()
         if network is None:
@@ -263,11 +263,11 @@ def run(
     with tempfile.TemporaryDirectory() as folder:
         binary = None if only == "meshcache" else build(Path(folder))
         systems = ["meshcache", "memberlist"] if binary else ["meshcache"]
-        calm = QUICK_CALM if quick else CALM
+        warm_up = QUICK_WARM_UP if quick else WARM_UP
         for _ in range(rounds):
             for count in sizes:
                 for system in systems if only is None else [only]:
-                    yield measure(system, fault, count, binary, calm)
+                    yield measure(system, fault, count, binary, warm_up)
 
 
 def summary(results: list[dict[str, Any]]) -> str:

@@ -176,7 +176,7 @@ def sent(simulator: Simulator) -> dict[str, int]:
 
 
 def load(simulator: Simulator, seconds: float) -> dict[str, float]:
-    """Messages per member and period, and bytes per member and second, at rest."""
+    """Messages per member and period, and bytes per member and second, while idle."""
     before = sent(simulator)
     asked = -sum(swim.counters.seed_contacts for swim in simulator.machines)
     simulator.advance(seconds)
@@ -496,7 +496,7 @@ def pictures(result: dict[str, Any]) -> dict[str, str]:
             },
         )
         made["bytes.svg"] = plot(
-            "Bytes sent per member and second, at rest",
+            "Bytes sent per member and second, while idle",
             "bytes/s",
             {"meshcache": [(r["n"], r["octets"]) for r in rows]},
         )

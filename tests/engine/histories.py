@@ -42,7 +42,7 @@ from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from meshcache.testing.simulator import Seat
-from tests.engine.world import REST_SECONDS, Loader
+from tests.engine.world import IDLE_SECONDS, Loader
 from tests.writes import (
     CACHES,
     REFUSED,
@@ -321,19 +321,19 @@ class History:
         margin, began = MAX_SKEW * self.in_fault, self.simulator.now
         if any(max(k.busy_until, k.loaded_at + margin) > began for k in keys):
             return
-        keeps, was_calm = write.effect is Effect.KEEPS, not self.in_fault
+        keeps, was_well = write.effect is Effect.KEEPS, not self.in_fault
         for each in keys:
             each.database += not keeps
             each.busy_until, each.writer = NEVER, seat
-            each.must_survive &= keeps and was_calm  # Else it may find the key absent.
+            each.must_survive &= keeps and was_well  # Else it may find the key absent.
         outcome = await self.write(seat, keys, action)
         if self.in_fault and self.is_split and (keeps or write.effect is Effect.EDITS):
             key.changes = []  # It writes its side's value anew, which wins the merge.
         if not keeps and outcome is not True and not write.is_queued:
             action = get_plain_writes(key.shape)[1]  # As an application has to.
             write, outcome = WRITES[action], await self.write(seat, keys, action)
-        now, calm = self.simulator.now, was_calm and not self.in_fault
-        if calm and self.waits and not outcome:
+        now, is_well = self.simulator.now, was_well and not self.in_fault
+        if is_well and self.waits and not outcome:
             raise InvariantBroken(f"failed: {action} of {key} at {began:.2f}")
         confirmed = outcome is True
         for each in keys:
@@ -342,7 +342,7 @@ class History:
                     Change(each.database, now, seat.host, action, confirmed)
                 )
             each.stored_by[began] = now
-            is_exact = calm and confirmed and not write.is_bulk
+            is_exact = is_well and confirmed and not write.is_bulk
             each.busy_until = now if is_exact else now + MAX_SKEW
             if is_exact and write.effect is Effect.STORES:
                 each.must_survive = each.ttl is None
@@ -726,13 +726,13 @@ class History:
         self.simulator.worsen(*[self.nodes(self.hosts())] * 2, LOSSY)
         self.work(3.0)
 
-    def suffer(self, fault: str, *, is_rested: bool = False, quiet: float = 0) -> None:
+    def suffer(self, fault: str, *, is_idle: bool = False, quiet: float = 0) -> None:
         """Go through one fault under traffic, and check everything after recovery.
 
         The fault ends *quiet* seconds without calls, in which the cache has entries.
         """
-        if is_rested:
-            self.simulator.advance(REST_SECONDS)
+        if is_idle:
+            self.simulator.advance(IDLE_SECONDS)
         print(f"{self.simulator.now:6.2f}: {fault}, {self.hosts()}")
         for key in self.keys:
             if key.busy_until != NEVER or not key.writer.running:
@@ -767,4 +767,4 @@ class History:
         for fault in self.rng.sample(FAULTS, faults):
             if len(self.hosts()) < MIN_HOSTS:
                 self.suffer("join")
-            self.suffer(fault, is_rested=seed % 6 < 3, quiet=quiet)
+            self.suffer(fault, is_idle=seed % 6 < 3, quiet=quiet)

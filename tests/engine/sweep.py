@@ -53,7 +53,7 @@ from meshcache.sets import both
 from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
-from tests.engine.world import REST_SECONDS, World, simulated_runtime
+from tests.engine.world import IDLE_SECONDS, World, simulated_runtime
 
 CHANGES = (
     "join",
@@ -71,7 +71,7 @@ TICK = 0.002
 MAX_WAITING_READS = 4
 UNTOUCHED, CHANGING, ALONE, TAGGED, TALLIES = 400, 40, 30, 30, 9
 MAX_WAITING_COUNTS = 3
-BUSY_RATE, CALM_RATE = 300, 10
+BUSY_RATE, LOW_RATE = 300, 10
 
 
 class Run(NamedTuple):
@@ -284,7 +284,7 @@ class Scene:
 
     def start_restart(self):
         self.mesh.stop_host("host-1")
-        self.work(FAULT_SECONDS, CALM_RATE)
+        self.work(FAULT_SECONDS, LOW_RATE)
         self.await_settled()
         self.mesh.do(0, self.renew)
         self.mesh.add_worker("host-1")
@@ -292,7 +292,7 @@ class Scene:
 
     def start_quick_restart(self):
         self.fail_first("host-1")
-        self.work(0.3, CALM_RATE)
+        self.work(0.3, LOW_RATE)
         seat = self.mesh.add_worker("host-1")
 
         def is_done() -> bool:
@@ -307,7 +307,7 @@ class Scene:
     def start_empty_restart(self):
         self.replaced_store = self.mesh.places["host-1"].store.shared.host
         self.fail_first("host-1")
-        self.work(0.3, CALM_RATE)
+        self.work(0.3, LOW_RATE)
         self.mesh.restart_empty("host-1")
         return self.mesh.settled
 
@@ -320,13 +320,13 @@ class Scene:
         self.idle.add("host-1")
         self.cut_off_at["host-1"] = self.simulator.now
         self.simulator.partition([node], self.nodes({*self.hosts()} - self.idle))
-        self.work(FAULT_SECONDS, CALM_RATE)
+        self.work(FAULT_SECONDS, LOW_RATE)
         self.simulator.advance_until(
             lambda: self.mesh.held("host-1") == PARTITIONS, within=60.0, every=0.25
         )
         for key in self.alone:
             self.mesh.do(node, lambda seat, k: self.write(seat, k, is_alone=True), key)
-        self.work(1.0, CALM_RATE)
+        self.work(1.0, LOW_RATE)
         self.mesh.do(0, self.renew)
         self.simulator.heal()
         self.mesh.find_each_other()
@@ -372,12 +372,12 @@ class Scene:
                 changed_at = self.simulator.now
                 yield
             is_busy = self.simulator.now < changed_at + 0.2
-            self.work(TICK, BUSY_RATE if is_busy else CALM_RATE)
+            self.work(TICK, BUSY_RATE if is_busy else LOW_RATE)
             if self.simulator.now > end:
                 raise InvariantBroken("the change has not ended within a minute")
         self.first_failure, self.alone, self.cut_off_at = None, [], {}
         yield
-        self.work(REST_SECONDS, CALM_RATE)
+        self.work(IDLE_SECONDS, LOW_RATE)
         self.work(0.1, BUSY_RATE)
         yield
 
@@ -417,12 +417,12 @@ class Scene:
         if fault == "restart_empty":
             self.mesh.restart_empty(victim)
             self.counting[victim] = 0
-        self.work(FAULT_SECONDS - 1, CALM_RATE)
+        self.work(FAULT_SECONDS - 1, LOW_RATE)
         for node in self.nodes(others - self.idle)[:1]:
             self.mesh.do(node, self.renew)
         if self.first_failure and fault == "pause":
             self.excuse_orphans(victim)
-        self.work(1.0, CALM_RATE)
+        self.work(1.0, LOW_RATE)
         self.recover()
 
     def excuse_orphans(self, paused: str) -> None:
@@ -469,13 +469,13 @@ class Scene:
                     self.simulator.pause(node, seconds)
             else:
                 self.simulator.partition(*sides, **kind)
-            self.work(seconds, CALM_RATE)
+            self.work(seconds, LOW_RATE)
             self.simulator.heal()
             self.mesh.find_each_other()
             for ends in permutations(sides):  # As if each step took a while.
                 self.simulator.worsen(*ends, Conditions(jitter=rng.uniform(0, jitter)))
             for _ in range(rng.randrange(10, 100)):
-                self.work(0.02, CALM_RATE)
+                self.work(0.02, LOW_RATE)
                 for key in self.untouched[:40]:
                     if not self.read_stores(key).keys() - self.idle:
                         raise InvariantBroken(f"unprotected: {key}")
@@ -486,7 +486,7 @@ class Scene:
         self.cut_off_at = {}
         self.simulator.heal()
         self.mesh.find_each_other()
-        self.work(0.5, 4 * CALM_RATE)
+        self.work(0.5, 4 * LOW_RATE)
         self.await_settled()
         self.simulator.advance(1.0)
         self.idle.clear()

@@ -10,7 +10,7 @@ from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.source import StreamSource
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
-from tests.engine.sweep import CALM_RATE, Scene
+from tests.engine.sweep import LOW_RATE, Scene
 from tests.engine.test_returns import IS_LONG, NEW, VICTIM, drain, slow_down
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ DEAD_SECONDS = 6.0
 def crash(scene, seconds=0.1):
     scene.idle.add(VICTIM)
     scene.mesh.stop_host(VICTIM)
-    scene.work(seconds, CALM_RATE)
+    scene.work(seconds, LOW_RATE)
 
 
 def start(scene, host=VICTIM, workers=1, jitter=0.02):
@@ -47,7 +47,7 @@ def await_arrival(scene):
     for _ in range(1000):
         if State.ARRIVING in map(get_state, range(0, PARTITIONS, 500)):
             return True
-        scene.work(0.004, CALM_RATE)
+        scene.work(0.004, LOW_RATE)
     return False
 
 
@@ -87,14 +87,14 @@ def test_a_new_host_gets_the_keys_that_a_restarted_one_lacks(
             patch.setattr(name, lambda *_, answer=can_merge: answer)
             crash(scene)
             start(scene)
-            scene.work(1.0, CALM_RATE)
+            scene.work(1.0, LOW_RATE)
         states = scene.mesh.states(VICTIM)
         assert states[State.ARRIVING if is_merging else State.LEAVING]
         crash(scene)
 
     start(scene, NEW)
     start(scene)
-    scene.work(4.0, CALM_RATE)
+    scene.work(4.0, LOW_RATE)
 
     scene.recover()
 
@@ -106,13 +106,13 @@ def test_a_host_that_began_to_stop_before_a_restart_backs_up_its_handover(
     scene = Scene(world, None, 1)
     crash(scene)
     drain(scene, "host-1")
-    scene.work(1.0, CALM_RATE)
+    scene.work(1.0, LOW_RATE)
     stopping = scene.simulator.seats[scene.mesh.node_on("host-1")].machine
     monkeypatch.setattr(stopping._replication.backups, "_advance", lambda _: None)
     start(scene)
 
     for _ in range(400):
-        scene.work(0.01, CALM_RATE)
+        scene.work(0.01, LOW_RATE)
         for key in scene.untouched[:40]:
             assert scene.read_stores(key).keys() - {VICTIM}
     scene.recover()
@@ -127,7 +127,7 @@ def test_a_host_that_restarts_only_to_stop_can_crash_in_its_handover(
     with monkeypatch.context() as patch:
         patch.setattr(StreamSource, "_read", lambda *_: (yield 60.0))
         scene.mesh.add_worker(VICTIM).machine._replication.arrivals._claiming = True
-        scene.work(1.0, CALM_RATE)
+        scene.work(1.0, LOW_RATE)
         drain(scene, VICTIM)
         scene.simulator.advance_until(
             lambda: scene.mesh.states("host-0")[State.ARRIVING], within=5.0, every=0.05
@@ -174,7 +174,7 @@ def test_a_crash_loop_during_a_deploy_loses_no_key(world, seed):
                 start(scene, NEW, jitter=jitter)
             if change != "join":
                 drain(scene, "host-1")
-            scene.work(0.01 + 2 * rng.random() ** 2, CALM_RATE)
+            scene.work(0.01 + 2 * rng.random() ** 2, LOW_RATE)
 
     for number in range(rounds):
         deploy(2 * number)
@@ -183,11 +183,11 @@ def test_a_crash_loop_during_a_deploy_loses_no_key(world, seed):
         start(scene, workers=workers, jitter=jitter)
         is_merging = rng.random() < 0.7 and await_arrival(scene)
         longest = 10 * jitter if is_merging else 3.0
-        scene.work(0.001 + longest * rng.random() ** 2, CALM_RATE)
+        scene.work(0.001 + longest * rng.random() ** 2, LOW_RATE)
     if change != "leave" and rng.random() < 0.3:
         crash(scene)
     elif workers > 1:
         kill_mover(scene)
-    scene.work(1.0, CALM_RATE)
+    scene.work(1.0, LOW_RATE)
 
     scene.recover()

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_cluster_recovers_from_each_fault(world, fault):
     history = History(world, FAULTS.index(fault), hosts=3)
-    history.suffer(fault, is_rested=FAULTS.index(fault) % 3 > 0)
+    history.suffer(fault, is_idle=FAULTS.index(fault) % 3 > 0)
 
     assert history.checked_reads > 100
 

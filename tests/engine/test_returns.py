@@ -11,7 +11,7 @@ import pytest
 from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.testing.network import Conditions
-from tests.engine.sweep import CALM_RATE, FAULT_SECONDS, Scene
+from tests.engine.sweep import FAULT_SECONDS, LOW_RATE, Scene
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +44,7 @@ def fail(scene, fault):
         simulator.pause(*sides[0], FAULT_SECONDS + 0.01)
     elif sides[0]:
         scene.mesh.stop_host(VICTIM)
-    scene.work(FAULT_SECONDS, CALM_RATE)
+    scene.work(FAULT_SECONDS, LOW_RATE)
 
 
 def miss_invalidation(scene, fault):
@@ -75,7 +75,7 @@ def finish(scene, fault, end):
         drain(scene, VICTIM)
     elif end == "again":
         fail(scene, fault)
-    scene.work(2.0, CALM_RATE)
+    scene.work(2.0, LOW_RATE)
     scene.recover()
 
 
@@ -90,7 +90,7 @@ def await_merge(scene, monkeypatch):
 
     monkeypatch.setattr(Backfill, "add", record)
     for _ in range(1000):
-        scene.work(0.01, CALM_RATE)
+        scene.work(0.01, LOW_RATE)
         has_discarded = victim._context.counters.restarts_discarded
         if has_discarded or (NEW, victim.me.host_id) in pairs:
             return
@@ -135,13 +135,13 @@ def test_changes_at_the_moment_of_a_return_lose_no_key(world, monkeypatch, seed)
     if rng.random() < 0.25 and change == "join":
         monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
     heal(scene, jitter := rng.choice([0.005, 0.03, 0.08]))
-    scene.work(0.001 + rng.random() ** 3 * 1.2, CALM_RATE)
+    scene.work(0.001 + rng.random() ** 3 * 1.2, LOW_RATE)
     if change != "leave":
         scene.mesh.add_worker(NEW)
         slow_down(scene, jitter)
-        scene.work(0.001 + rng.random() * 1.2, CALM_RATE)
+        scene.work(0.001 + rng.random() * 1.2, LOW_RATE)
     if change != "join":
         drain(scene, "host-1")
-    scene.work(0.001 + rng.random() ** 2 * 3.5, CALM_RATE)
+    scene.work(0.001 + rng.random() ** 2 * 3.5, LOW_RATE)
 
     finish(scene, fault, end)

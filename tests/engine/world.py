@@ -26,7 +26,7 @@ from unittest.mock import patch
 from meshcache import Cache, clock
 from meshcache.config import Config
 from meshcache.config.timers import STOP_TIMEOUT
-from meshcache.engine.cluster.calm import REST_DELAY
+from meshcache.engine.cluster.stability import IDLE_DELAY
 from meshcache.engine.effects import (
     Changed,
     Complete,
@@ -133,8 +133,8 @@ def _start_detached(runtime: Runtime, operation: Any) -> None:
     world._later(seat, 0.0, lambda: world.begin(seat.index, lambda _: operation))
 
 
-REST_SECONDS = REST_DELAY + 4
-"""A quiet spell after which the nodes are calm, and leave out their usual checks."""
+IDLE_SECONDS = IDLE_DELAY + 4
+"""A quiet spell after which the nodes are idle, and leave out their usual checks."""
 
 
 def _resume(parts: list[PeerRequest], _deadline: float) -> Generator[float, None, Any]:

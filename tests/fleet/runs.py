@@ -12,7 +12,7 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
-from meshcache.engine.cluster.calm import REST_DELAY
+from meshcache.engine.cluster.stability import IDLE_DELAY
 from tests.fleet.faults import FAULTS, NEED_A_FIREWALL, NEED_BACKUPS
 from tests.fleet.firewall import enter_namespace
 from tests.fleet.fleet import Fleet, NoRecovery
@@ -21,7 +21,7 @@ from tests.fleet.rules import OUTBOX_SECONDS, check, find_splits, list_reads
 
 WARM_UP_SECONDS = 3.0
 QUIET_SHARE = 0.25
-"""So many faults follow a quiet spell, and meet nodes that are calm."""
+"""So many faults follow a quiet spell, and meet nodes that are idle."""
 
 
 class Run(NamedTuple):
@@ -75,7 +75,7 @@ def drive_fleet(run, fleet, folder):
     end, kinds = monotonic() + run.seconds, choose_faults(run, fleet)
     while monotonic() < end and (some := [*islice(kinds, 1 + run.replicas)]):
         if fleet.rng.random() < QUIET_SHARE:
-            time.sleep(REST_DELAY + 3)
+            time.sleep(IDLE_DELAY + 3)
         inject_faults(fleet, some)
     time.sleep(OUTBOX_SECONDS + 1)
     fleet.record_census()

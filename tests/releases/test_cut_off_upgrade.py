@@ -145,7 +145,7 @@ def test_counters_stay_exact_while_hosts_of_either_release_are_cut_off(
             host.expect("any(witnessed)", True, 60)
 
         cluster.replace_oldest(previous)
-        cluster.cut_off(max(hosts))  # An old host, among new ones that were calm.
+        cluster.cut_off(max(hosts))  # An old host, among new ones that were stable.
         cluster.replace_oldest(previous)
         hosts[min(hosts)]("witnessed.clear()")
         cluster.cut_off(min(hosts))  # The last new host.

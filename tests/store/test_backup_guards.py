@@ -36,13 +36,13 @@ def accept(store, change):
     return end.value.value
 
 
-def test_listing_a_host_ends_the_calm_for_all_processes(store):
-    store.backups.calm_until_ms = 1500
-    assert store.backups.is_calm(1.0)
+def test_listing_a_host_ends_stability_for_all_processes(store):
+    store.backups.stable_until_ms = 1500
+    assert store.backups.is_stable(1.0)
 
     store.track_hosts({store.shared.host, *HOSTS, 10}, 1.0)
 
-    assert not store.backups.is_calm(1.0)
+    assert not store.backups.is_stable(1.0)
 
 
 @pytest.mark.parametrize("removed", HOSTS)

@@ -7,7 +7,6 @@ from typing import Final, final, get_args
 
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
-from meshcache.engine.cluster.calm import Calm
 from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.joining import Joining, Probation
 from meshcache.engine.cluster.liveness import Liveness
@@ -15,6 +14,7 @@ from meshcache.engine.cluster.peers import Peer, Peers, ReleaseFilter
 from meshcache.engine.cluster.ports import DataPorts
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.cluster.silences import Silences
+from meshcache.engine.cluster.stability import Stability
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch, Signal
@@ -119,8 +119,10 @@ class Cluster:
         self.hosts: Final = Hosts(
             *parts, joining=self.joining, probation=self.probation, founder=founder
         )
-        self.calm: Final = Calm(context, manager, peers, self.probation, self.upstreams)
-        self.member_changed.connect(self.calm.record_change)
+        self.stability: Final = Stability(
+            context, manager, peers, self.probation, self.upstreams
+        )
+        self.member_changed.connect(self.stability.record_change)
         self._tables = TableComparison(context, peers, self.router, self.calls)
         if founder or announces_serving(context.me.node_id):  # A job needs few hosts.
             self.router.hosts_met.connect(self.upstreams.connect_early)
@@ -345,14 +347,14 @@ class Cluster:
         self.apply(self.swim.suspect(peer.member.address, self._context.now))
 
     def _run_heartbeat(self) -> None:
-        self.calm.update()
+        self.stability.update()
         for peer in self.peers:
             if peer.avoided and peer.member.state is State.ALIVE:
                 # Only a few peers ping this node, so do not wait for a ping.
                 self._tables.probe(peer)
         self.liveness.expire()
         self.silences.renew()
-        if self.calm.skips_checks:
+        if self.stability.skips_checks:
             self.hosts.checking.emit()
         else:
             self.hosts.reconcile()

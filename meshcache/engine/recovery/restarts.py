@@ -116,11 +116,11 @@ class RestartCheck:
         self._is_asking = False
         cluster.hosts.current.connect(self._check)
         cluster.member_gone.connect(self._check_death)
-        context.heartbeat.append(self._check_at_rest)
+        context.heartbeat.append(self._check_unless_idle)
 
-    def _check_at_rest(self) -> None:
+    def _check_unless_idle(self) -> None:
         """Keep the time of a stop exact, as each second of absence can cost entries."""
-        if self._cluster.calm.skips_checks and not self._context.leaving:
+        if self._cluster.stability.skips_checks and not self._context.leaving:
             self._check()
 
     def _check(self) -> None:

@@ -3,7 +3,7 @@
 Writers send most changes to the backup themselves. The owner only *checks* those, at
 intervals: it sends their keys and versions, and then the values that the backup lacks.
 
-So does the caller of a loader, if the owner is calm and the value is small.
+So does the caller of a loader, if the owner is stable and the value is small.
 
 Any other change is *unsent*, such as a write that does not wait. Whoever stores one
 counts it in `Shared.unsent`, and the owner pushes at once. A writer that learns only

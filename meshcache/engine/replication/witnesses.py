@@ -11,8 +11,8 @@ do not end that need, until a witness has the same list of hosts, or until it ha
 alone for `witness_timeout`. It then serves as one side of a split, and needs a witness
 again as soon as it lists another host.
 
-A calm host (`engine.cluster.calm`) says in each reply to a `REPLICATE` that it is a
-witness. So a host whose callers write steadily never has to ask.
+A stable host (`engine.cluster.stability`) says in each reply to a `REPLICATE` that it
+is a witness. So a host whose callers write steadily never has to ask.
 """
 
 from __future__ import annotations

@@ -509,7 +509,7 @@ class RequestHandler:
             and not is_late
             and states == {PartitionState.BACKUP}
             and not (row and row.is_dead)
-            and store.backups.is_calm(now)
+            and store.backups.is_stable(now)
         )
         yield status, b"", 0, is_witness, now
 

@@ -92,9 +92,9 @@ class TotalsPublisher:
         if monotonic() >= self._due:
             started = thread_time()
             self.publish()
-            rest = (thread_time() - started) / MAX_CPU_SHARE
+            pause = (thread_time() - started) / MAX_CPU_SHARE
             idle = min((monotonic() - self._used_at) / 2, IDLE_PUBLISH_INTERVAL)
-            self._due = monotonic() + max(PUBLISH_INTERVAL, rest, idle)
+            self._due = monotonic() + max(PUBLISH_INTERVAL, pause, idle)
 
     def publish(self) -> bool:
         """Add the new counts. On failure, keep them for later and return False."""

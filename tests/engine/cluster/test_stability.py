@@ -9,8 +9,8 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import CONFIRMATION_SECONDS
-from meshcache.engine.cluster.calm import SAFETY_NET_BEATS
 from meshcache.engine.cluster.hosts import Hosts
+from meshcache.engine.cluster.stability import SAFETY_NET_BEATS
 from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.engine.engine import Engine
 from meshcache.errors import PeerUnavailable
@@ -18,7 +18,7 @@ from meshcache.model import State
 from meshcache.store.layout import CLOSED, LEAVING_BIT
 from meshcache.wire.requests import MAX_POSTED_BYTES
 from tests.engine.calls import bind, call, count_messages, start
-from tests.engine.world import REST_SECONDS
+from tests.engine.world import IDLE_SECONDS
 
 pytestmark = pytest.mark.slow
 
@@ -45,11 +45,11 @@ def wakeups(monkeypatch):
     return moments
 
 
-def rest(world, **settings):
+def make_idle_mesh(world, **settings):
     mesh = start(world, replicas=1, **settings)
     for host in HOSTS:
         call(mesh, host, "aset_many", dict.fromkeys(range(30), 0))
-    mesh.simulator.advance(REST_SECONDS)
+    mesh.simulator.advance(IDLE_SECONDS)
     return mesh
 
 
@@ -69,8 +69,10 @@ def read_stores(mesh, key):
 
 
 @pytest.mark.parametrize("traffic", ["none", "aset", "aincr", "aget_or_load"])
-def test_a_calm_node_wakes_only_for_its_probe_and_a_rare_check(world, wakeups, traffic):
-    mesh, seconds = rest(world), 20
+def test_an_idle_node_wakes_only_for_its_probe_and_a_rare_check(
+    world, wakeups, traffic
+):
+    mesh, seconds = make_idle_mesh(world), 20
     arguments = {"aset": [1], "aincr": [], "aget_or_load": [lambda: 1]}.get(traffic)
     wakeups.clear()
 
@@ -89,7 +91,7 @@ def test_a_calm_node_wakes_only_for_its_probe_and_a_rare_check(world, wakeups, t
 @pytest.mark.parametrize("owner", HOSTS)
 @pytest.mark.parametrize("size", [10, MAX_POSTED_BYTES + 1])
 def test_a_loaded_value_is_in_its_backup_at_once(world, owner, size):
-    mesh = rest(world)
+    mesh = make_idle_mesh(world)
     key = find_key(mesh, owner, count(100))
 
     call(mesh, "host-0", "aget_or_load", key, lambda: bytes(size))
@@ -100,7 +102,7 @@ def test_a_loaded_value_is_in_its_backup_at_once(world, owner, size):
 
 
 def test_the_caller_of_a_loader_does_not_wait_for_a_silent_backup(world):
-    mesh, numbers = rest(world), count(100)
+    mesh, numbers = make_idle_mesh(world), count(100)
     keys = [find_key(mesh, host, numbers) for host in HOSTS[:2] * 5]
     mesh.simulator.pause(mesh.node_on("host-2"), 2.0)
     began = mesh.simulator.now
@@ -115,7 +117,7 @@ def test_loads_are_pushed_while_a_host_has_the_previous_release(world):
     mesh = world(replicas=1)
     mesh.revisions["host-2"] = 5
     mesh.start(3, hosts=3)
-    mesh.simulator.advance(REST_SECONDS)
+    mesh.simulator.advance(IDLE_SECONDS)
     call(mesh, "host-1", "aset_many", dict.fromkeys(range(30), 0))  # It connects.
     mesh.simulator.advance(0.5)
     before, key = count_messages(mesh), find_key(mesh, "host-0", count(100))
@@ -136,7 +138,7 @@ def count_asking(mesh, key) -> Counter[str]:
 
 
 def test_a_backup_is_a_witness_only_while_it_suspects_nobody(world):
-    mesh = rest(world)
+    mesh = make_idle_mesh(world)
     key = find_key(mesh, "host-0", count(100))
     assert 1 == count_asking(mesh, key)["AskWitness"]
 
@@ -152,8 +154,8 @@ def test_a_backup_is_a_witness_only_while_it_suspects_nobody(world):
     assert count_asking(mesh, key)["AskWitness"] >= 2
 
 
-def test_a_host_that_is_cut_off_while_calm_stops_counting(world):
-    mesh = rest(world, outage_timeout=0)
+def test_a_host_that_is_cut_off_while_stable_stops_counting(world):
+    mesh = make_idle_mesh(world, outage_timeout=0)
     key = find_key(mesh, "host-0", count(100))
     count_asking(mesh, key)
 
@@ -164,8 +166,8 @@ def test_a_host_that_is_cut_off_while_calm_stops_counting(world):
         call(mesh, "host-0", "aincr", key)
 
 
-def test_a_resting_host_records_that_it_runs_at_each_heartbeat(world):
-    mesh = rest(world)
+def test_an_idle_host_records_that_it_runs_at_each_heartbeat(world):
+    mesh = make_idle_mesh(world)
     seat = next(iter(mesh.simulator.running()))
     shared = mesh.places[seat.host].store.shared
 
@@ -175,8 +177,8 @@ def test_a_resting_host_records_that_it_runs_at_each_heartbeat(world):
         assert age <= 1.1 * HEARTBEAT_INTERVAL
 
 
-def test_a_host_does_not_rest_while_a_partition_is_leaving_it(world):
-    mesh = rest(world)
+def test_a_host_is_not_idle_while_a_partition_is_leaving_it(world):
+    mesh = make_idle_mesh(world)
     store = mesh.places["host-0"].store
     seat = next(s for s in mesh.simulator.running() if s.host == "host-0")
     ledger = mesh.runtime(seat).recovery.ledger
@@ -189,8 +191,8 @@ def test_a_host_does_not_rest_while_a_partition_is_leaving_it(world):
     assert not ledger.is_stranded(partition)
 
 
-def test_a_resting_node_runs_its_safety_net_at_every_tenth_beat(world, monkeypatch):
-    mesh, checks = rest(world), []
+def test_an_idle_node_runs_its_safety_net_at_every_tenth_beat(world, monkeypatch):
+    mesh, checks = make_idle_mesh(world), []
     monkeypatch.setattr(Hosts, "reconcile", lambda hosts: checks.extend([hosts]))
 
     mesh.simulator.advance(2 * SAFETY_NET_BEATS * HEARTBEAT_INTERVAL)

@@ -1,12 +1,12 @@
 """Notice that nothing is going on, so that a node can do less.
 
-A *host* is calm while one of its nodes keeps finding that no member has lately been in
-doubt, that the hosts have stayed the same, and that no partition is moving. The store
-records that, for the callers and the data port. The host would then be a witness for
-any other (`engine.replication.witnesses`), and lets callers back up their own loads.
+A *host* is stable while one of its nodes keeps finding that no member has lately been
+in doubt, that the hosts have stayed the same, and that no partition is moving. The
+store records that, for the callers and the data port. The host would then be a witness
+for any other (`engine.replication.witnesses`), and lets callers back up their loads.
 
-A *node* rests if its host is calm, it has no unfinished work, and no member has changed
-for `REST_DELAY`. The checks that are only a safety net then run at every tenth
+A *node* is idle if its host is stable, it has no unfinished work, and no member has
+changed for `IDLE_DELAY`. The checks that are only a safety net then run at every tenth
 heartbeat. Lateness ends neither state, or an overloaded node would have more to do.
 """
 
@@ -22,18 +22,18 @@ from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.model import Member, ProcessKind, State
 
-CALM_DELAY: Final = MAX_UNFENCED_SECONDS + HEARTBEAT_INTERVAL
+STABLE_DELAY: Final = MAX_UNFENCED_SECONDS + HEARTBEAT_INTERVAL
 """By then, a host that has come is no longer new."""
-CALM_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
+STABLE_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
 """How long one node's finding holds."""
 
-REST_DELAY: Final = 10.0
+IDLE_DELAY: Final = 10.0
 SAFETY_NET_BEATS: Final = 10
 
 
 @final
-class Calm:
-    """The calm of a host and the rest of its node. Confined to the I/O thread.
+class Stability:
+    """Whether a host is stable, and its node idle. Confined to the I/O thread.
 
     Attributes:
         skips_checks: whether the current heartbeat leaves out the safety net.
@@ -59,31 +59,31 @@ class Calm:
         self.skips_checks = False
 
     def record_change(self, member: Member) -> None:
-        """Note that a member has changed. A recycled worker leaves the host calm."""
+        """Note that a member has changed. A recycled worker leaves the host stable."""
         self._news_at = self._context.now
         is_known = member.store in self._hosts or not member.weight
         if member.state in {State.SUSPECT, State.DEAD} or (
             member.state is State.ALIVE and not (is_known and member.backs_up_loads)
         ):
-            self._end_calm()
+            self._mark_unstable()
 
-    def _end_calm(self) -> None:
+    def _mark_unstable(self) -> None:
         self._doubted_at = self._news_at = self._context.now
-        self._store.backups.calm_until_ms = 0
+        self._store.backups.stable_until_ms = 0
 
     def update(self) -> None:
         """Decide both states anew. Call this first at each heartbeat."""
         now, probation = self._context.now, self._probation
         if not self._is_all_well():
-            self._end_calm()
-        elif now >= self._doubted_at + CALM_DELAY and self._context.config.replicas:
-            self._store.backups.calm_until_ms = int((now + CALM_SECONDS) * 1000)
+            self._mark_unstable()
+        elif now >= self._doubted_at + STABLE_DELAY and self._context.config.replicas:
+            self._store.backups.stable_until_ms = int((now + STABLE_SECONDS) * 1000)
         is_withheld = probation.weight or probation.kind is not ProcessKind.SERVING
         if is_withheld or self._manager.outbox.has_pending:
             self._news_at = now
         self._beats += 1
-        is_resting = now >= self._news_at + REST_DELAY
-        self.skips_checks = is_resting and bool(self._beats % SAFETY_NET_BEATS)
+        is_idle = now >= self._news_at + IDLE_DELAY
+        self.skips_checks = is_idle and bool(self._beats % SAFETY_NET_BEATS)
 
     def _is_all_well(self) -> bool:
         context, shared, table = self._context, self._store.shared, self._store.backups

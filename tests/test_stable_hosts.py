@@ -1,4 +1,4 @@
-"""Between calm hosts, a thread's write reaches its backup without any engine."""
+"""Between stable hosts, a thread's write reaches its backup without any engine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from time import monotonic
 import pytest
 
 from meshcache.config.timers import THROTTLED_SECONDS
-from meshcache.engine.cluster import calm
+from meshcache.engine.cluster import stability
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.replication.witnesses import Witnesses
 from meshcache.operations.remote import backups
@@ -28,9 +28,9 @@ WRITES = {
 @pytest.fixture(scope="module")
 def hosts(make_standing):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(calm, "CALM_DELAY", 0.0)
-        # The most that the store accepts, so that a late heartbeat ends no calm.
-        patch.setattr(calm, "CALM_SECONDS", 1.99)
+        patch.setattr(stability, "STABLE_DELAY", 0.0)
+        # The most that the store accepts, so that a late heartbeat changes nothing.
+        patch.setattr(stability, "STABLE_SECONDS", 1.99)
         yield make_standing(*3 * [{"host_lane": False, "replicas": 1}])
 
 
@@ -39,16 +39,16 @@ def get_table(node):
 
 
 def is_ready(node):
-    """Return whether a node is calm, and has all that the short routes need."""
+    """Return whether a node is stable, and has all that the short routes need."""
     runtime = node.cache("any").region.bind()
     upstreams = [*runtime.upstreams.by_host.values()]
     has_clocks = all(each.peer.clock is not None for each in upstreams)
-    return has_clocks and runtime.complete and get_table(node).is_calm(monotonic())
+    return has_clocks and runtime.complete and get_table(node).is_stable(monotonic())
 
 
 @pytest.fixture
 def roles(hosts, name, until, monkeypatch):
-    """The nodes by their roles for "key", all calm, and with no stream of backups."""
+    """The nodes by their roles for "key", all stable, and with no stream of backups."""
     for node in hosts:  # Each connects to the others.
         for key in ["key", *range(20)]:
             node.cache(name).set(key, 0)
