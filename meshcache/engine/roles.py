@@ -21,7 +21,7 @@ from meshcache.model import Member
 from meshcache.store.shared import Role, Shared
 
 TERM_SECONDS: Final = {Role.HANDOVER: 4.0, Role.BACKUP: 2.5, Role.OUTBOX: 1.0}
-"""A successor repeats a whole handover, so that role tolerates the longest stall.
+"""A new holder repeats a whole handover, so that role tolerates the longest stall.
 
 The sender of backups always has its role, so heartbeats must suffice to renew it.
 """

@@ -190,10 +190,10 @@ class LoadLeases:
         """Return the version under which the load in *row* will be stored."""
         return self._rows[row * ROW_WORDS + Row.BORN]
 
-    def successor(self, lease: LoadLease, hashed: int) -> LoadLease | None:
+    def find_replacement(self, lease: LoadLease, hashed: int) -> LoadLease | None:
         """Return the lease that replaced an overdue one, if no write came since.
 
-        A successor inherits the version of the overdue lease, and whichever of the
+        A replacement inherits the version of the overdue lease, and whichever of the
         two loads finishes first stores its value.
         """
         row = self.find(hashed)

@@ -41,7 +41,7 @@ def record_holder(  # noqa: PLR0917
 
 
 def expire_lease(store: Store, lease: LoadLease, hashed: int) -> None:
-    """Make a lease overdue; see `LoadLeases.successor`.
+    """Make a lease overdue; see `LoadLeases.find_replacement`.
 
     It takes no lock. If the row gets a new lease just now, that costs a second load.
     """

@@ -482,7 +482,7 @@ class Segment:
             if leases.is_valid(row, key, hashed, now_ns, tags):
                 return leases.join(row, port)
             if leases.is_valid(row, key, hashed, 0, tags):
-                # Only overdue: see `LoadLeases.successor`.
+                # Only overdue: see `LoadLeases.find_replacement`.
                 born = leases.version_of(row)
             leases.end(row)
         born = born or self._draw_version(partition, wall_ns)
@@ -518,9 +518,9 @@ class Segment:
         """
         leases = self._leases
         if overdue := lease.row >= 0 and not leases.holds(lease):
-            if (successor := leases.successor(lease, hashed)) is None:
+            if (replacement := leases.find_replacement(lease, hashed)) is None:
                 return Code.NOTHING
-            lease = successor
+            lease = replacement
         code = Code.NOTHING
         if value is not None and expires > now and leases.is_wanted(lease, hashed):
             code = self._fill(lease.version, key, hashed, value, expires, now, wall_ns)

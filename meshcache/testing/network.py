@@ -93,7 +93,7 @@ Event: TypeAlias = Arrival | Lost | Made
 
 
 class Way(NamedTuple):
-    """The route back to one process, but not to a successor with the same name."""
+    """The route back to one process, but not to a later one with the same name."""
 
     owner: str
     life: int

@@ -6,7 +6,7 @@
 sync     One of two hosts drains while a third process reads. A Redis replica then does
          a full sync of as many entries, without TLS, while a client reads the primary.
 rolling  Three hosts of two workers are replaced one by one under reads, writes, deletes
-         and expiry. Each gets SIGTERM once its successor has settled.
+         and expiry. Each gets SIGTERM once its replacement has settled.
 lag      One process calls set_many without a pause, with replicas=1.
 
 Each host owns --entries values of --size random bytes.

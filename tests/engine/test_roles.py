@@ -111,7 +111,7 @@ def test_a_join_ends_although_a_replaced_sender_adopts_its_backups(world, monkey
     adopt, stalled = BackupSender._adopt_inherited, []
 
     def stall_once(sender, inherited, floors):
-        if stalled:  # The successor has just read the list of backups.
+        if stalled:  # The new holder has just read the list of backups.
             monkeypatch.undo()
             adopt(*stalled)
         elif any(inherited):

@@ -56,7 +56,7 @@ def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step)
     perform(world, Run("return", step, "host-2", "restart_empty"))
 
 
-def test_a_returning_host_passes_on_nothing_that_its_dead_successor_deleted(world):
+def test_a_returning_host_passes_on_nothing_that_a_dead_new_owner_deleted(world):
     perform(world, Run("return", 0, "host-2", "restart_empty"))
 
 
@@ -85,7 +85,7 @@ def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(worl
     perform(world, Run("shutdown", 5, "host-3", "restart_empty"))
 
 
-def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_successor_died(world):
+def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_receiver_died(world):
     perform(world, Run("shutdown", 8, "host-2", "restart_empty"))
 
 
@@ -104,7 +104,7 @@ def test_a_count_that_has_waited_through_a_pause_waits_for_the_merge(world):
 
 
 @pytest.mark.release
-def test_a_count_from_before_a_pause_fails_if_the_successor_lacked_it(world):
+def test_a_count_from_before_a_pause_fails_if_the_new_owner_lacked_it(world):
     perform(world, Run("restart", 7, "host-2", "pause"))
 
 

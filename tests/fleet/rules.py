@@ -272,7 +272,7 @@ def is_excused_by_split(history: History, split: Split, stale: Staleness) -> boo
     if not overlaps(read, split):
         return read.start > split.start and was_rewritten(history, split, stale)
     is_other_side = (read.host == split.host) != (write.host == split.host)
-    # The outbox delivers a failed write once the silent host has a successor.
+    # The outbox delivers a failed write once the silent host is replaced.
     since = split.start if is_confirmed(write, value.key) else split.silent_since
     return write.end > since and (is_other_side or read.end > split.merge_start)
 

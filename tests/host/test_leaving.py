@@ -104,12 +104,12 @@ def test_retiring_after_leaving_does_not_mark_the_next_user_of_the_slot(tmp_path
     path = tmp_path / "user" / "cluster"
     left = opened(open_store(path, SIZE, linger=60))
     left.leave()
-    successor = open_store(path, SIZE)
-    before = successor.store.shared.processes.tolist()
+    replacement = open_store(path, SIZE)
+    before = replacement.store.shared.processes.tolist()
 
     assert left.retire(epoch=1)
     assert before == left.store.shared.processes.tolist()
-    successor.leave()
+    replacement.leave()
 
 
 def test_a_segment_that_is_reopened_after_leaving_refuses_its_lock(tmp_path):
@@ -185,11 +185,11 @@ def test_a_store_that_is_opened_during_leaving_is_not_removed(tmp_path, monkeypa
 
         monkeypatch.setattr(Store, "close", lambda _: open_and_close())
         leaving.leave()
-        successor = opening[0].result(PATIENCE)
+        replacement = opening[0].result(PATIENCE)
 
     monkeypatch.undo()
-    assert successor.is_current
-    successor.leave()
+    assert replacement.is_current
+    replacement.leave()
 
 
 @pytest.mark.parametrize(

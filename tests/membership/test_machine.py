@@ -1294,7 +1294,7 @@ def test_a_node_that_a_member_has_connected_to_reports_nothing(story, ann):
 # --- addresses used again -----------------------------------------------------------
 
 
-def successor(member, old):
+def replacement(member, old):
     return member("new", epoch=old.epoch + 1, address=old.address)
 
 
@@ -1303,7 +1303,7 @@ def test_a_second_claim_to_an_address_triggers_a_probe_but_no_verdict(
 ):
     tale = story(ann, bob)
 
-    effects = tale.hears(tale.gossip(bob, successor(member, ann)))
+    effects = tale.hears(tale.gossip(bob, replacement(member, ann)))
 
     [question] = sent(effects, Ping, to=ann)
     assert b"" == question.target
@@ -1314,7 +1314,7 @@ def test_a_newer_process_that_answers_at_the_address_makes_the_older_dead(
     story, member, ann, bob, sent
 ):
     tale = story(ann, bob)
-    new = successor(member, ann)
+    new = replacement(member, ann)
     [question] = sent(tale.hears(tale.gossip(bob, new)), Ping, to=ann)
 
     effects = tale.hears(ack(question, new))
@@ -1328,7 +1328,7 @@ def test_an_older_process_that_answers_at_the_address_kills_no_member(
     story, member, ann, bob, sent
 ):
     tale = story(ann, bob)
-    new = successor(member, ann)
+    new = replacement(member, ann)
     [question] = sent(tale.hears(tale.gossip(bob, new)), Ping, to=ann)
 
     tale.hears(ack(question, ann))
@@ -1338,7 +1338,7 @@ def test_an_older_process_that_answers_at_the_address_kills_no_member(
 
 def test_an_unsolicited_ack_kills_no_member(story, member, ann, bob):
     tale = story(ann, bob)
-    new = successor(member, ann)
+    new = replacement(member, ann)
     tale.hears(tale.gossip(bob, new))
 
     tale.hears(Ack(1, new, new.node_id, 0, ()))
@@ -1350,7 +1350,7 @@ def test_a_displaced_process_that_others_reach_is_left_to_probing(
     story, member, ann, bob, sent
 ):
     tale = story(ann, bob)
-    new = successor(member, ann)
+    new = replacement(member, ann)
     [question] = sent(tale.hears(tale.gossip(bob, new)), Ping, to=ann)
     tale.hears(ack(question, new))
 

@@ -140,21 +140,21 @@ def test_a_restart_at_a_fixed_address_is_a_new_member_at_once(
     (first,) = agents.spawn()
     settings = {"directory": False, **rarely}
     seed = first.ask("start", **settings)["address"]
-    second, victim, successor = agents.spawn(3)
+    second, victim, replacement = agents.spawn(3)
     second.ask("start", seeds=[seed], **settings)
     victim.ask("start", seeds=[seed], bind=address, **settings)
     agents.agree([first, second, victim])
     agents.watch([first, second])
     victim_id = id_of(victim)
     victim.kill()
-    started = successor.ask("start", seeds=[seed], bind=address, **settings)
-    successor_id = started["node_id"]
-    agents.until_all_see([first, second], "ALIVE", successor_id)
+    started = replacement.ask("start", seeds=[seed], bind=address, **settings)
+    replacement_id = started["node_id"]
+    agents.until_all_see([first, second], "ALIVE", replacement_id)
     # That another process answers there says so: a suspicion would take minutes.
     agents.until_all_see([first, second], "DEAD", victim_id)
-    agents.agree([first, second, successor])
+    agents.agree([first, second, replacement])
 
-    assert victim_id != successor_id
+    assert victim_id != replacement_id
 
 
 @pytest.mark.release

@@ -176,10 +176,10 @@ def test_connections_to_members_that_have_left_are_closed(agents, eventually):
 def test_a_restarted_process_rejoins_at_once(agents, rarely):
     cluster = agents.start(3, **rarely)
     cluster[2].kill()
-    (successor,) = agents.spawn()
-    successor.ask("start", **rarely)
+    (replacement,) = agents.spawn()
+    replacement.ask("start", **rarely)
 
-    agents.agree([*cluster[:2], successor], within=20)
+    agents.agree([*cluster[:2], replacement], within=20)
 
 
 def test_forked_workers_are_separate_members_and_leak_no_port(agents):

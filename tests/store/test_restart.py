@@ -1,4 +1,4 @@
-"""How a store that has outlived its processes is prepared for their successors."""
+"""How a store that has outlived its processes is prepared for the next ones."""
 
 from __future__ import annotations
 

@@ -163,7 +163,7 @@ def test_a_silent_crash_is_reported_once_by_missed_heartbeats():
     assert 6 == net.lost
 
 
-def test_a_reply_to_a_dead_process_does_not_reach_its_successor():
+def test_a_reply_to_a_dead_process_does_not_reach_its_replacement():
     net = network()
     send(net, 1)
     [arrival] = arrivals(net)
@@ -175,7 +175,7 @@ def test_a_reply_to_a_dead_process_does_not_reach_its_successor():
     assert [] == arrivals(net)
 
 
-def test_a_successor_receives_messages_sent_to_its_address():
+def test_a_replacement_receives_messages_sent_to_its_address():
     net = network()
     net.crash("b", 0.0, silent=True)
     net.attach("b", FrameCodec("c"), "b/control", "b/data")
@@ -310,7 +310,7 @@ def test_a_failed_connection_is_reported_as_lost_and_later_as_made():
     assert [("a", "made")] == losses(net)
 
 
-def test_a_connection_to_a_successor_is_reported_as_made():
+def test_a_connection_to_a_replacement_is_reported_as_made():
     net = linked()
     net.crash("b", 1.0)
     assert [("a", "lost")] == losses(net)

@@ -43,8 +43,8 @@ def test_link_follows_an_address_to_its_new_secret():
         exchange(ann, bob)
         bob.close()
         until(lambda: ann.lost, ann)
-        with closing(Peer(bind=bob.control, **SWITCHED)) as successor:
-            assert b"reply" == exchange(ann, successor).frame
+        with closing(Peer(bind=bob.control, **SWITCHED)) as replacement:
+            assert b"reply" == exchange(ann, replacement).frame
 
 
 @pytest.mark.parametrize(

@@ -222,8 +222,8 @@ class Withdrawal:
     ) -> Evidence:
         ports, replies = self._cluster.ports, by_peer.values()
         accusers = [p.member for p, r in by_peer.items() if r.owners & PORT_CLOSED]
-        successors = [member.host_id for member in accusers if member.weight]
-        for host_id in successors:  # For the next check.
+        new_owners = [member.host_id for member in accusers if member.weight]
+        for host_id in new_owners:  # For the next check.
             ports.test(host_id)
         return Evidence(
             asked,
@@ -232,7 +232,7 @@ class Withdrawal:
             saw_failures=sum(reply.keeps_failing for reply in replies),
             cannot_reach=sum(reply.is_unreachable for reply in replies),
             find_port_closed=len(accusers),
-            have_open_port=sum(map(ports.is_open, successors)),
+            have_open_port=sum(map(ports.is_open, new_owners)),
             regard_as_alive=sum(reply.is_member for reply in replies),
             regard_as_dead=sum(not reply.is_member for reply in replies),
             withdraw_reason=self._store.backups.withdraw_reason,

@@ -23,8 +23,8 @@ from meshcache.store.recovery.ledger import ReplicationState, digest_hosts
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.store import Store
 
-MAX_CACHED_SUCCESSORS: Final = 8
-"""The maximum number of hosts whose successors are cached."""
+MAX_CACHED_PLACEMENTS: Final = 8
+"""The maximum number of hosts whose placement of backups is cached."""
 MAX_CACHED_BACKUPS: Final = 2
 """The lists of hosts whose backups are cached: with and without the newcomers."""
 
@@ -87,7 +87,7 @@ class Ownership:
         self._me = host_id_of(store.shared.host)
         self._backups: dict[frozenset[tuple[int, int]], list[bytes | None]] = {}
         self._placement = placement
-        self._successors: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
+        self._backup_hosts: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
         self._assignment: _Assignment = _Assignment(
             {}, [NO_HOST] * PARTITIONS, NONE, NONE
         )
@@ -201,7 +201,7 @@ class Ownership:
         names = {NodeId(host_id_of(store)): w for store, w in hosts.items() if w}
         return self._placement.place(names)
 
-    def find_successors(
+    def place_backups(
         self, gone: bytes, excluding: Collection[int] = ()
     ) -> list[bytes]:
         """Return the owner of each partition without the failure domain of *gone*.
@@ -213,11 +213,11 @@ class Ownership:
         domain = find_domain(locations, int.from_bytes(gone[:8]))
         domain.update(excluding)
         rest = {s: w for s, w in self.hosts().items() if s not in domain}
-        known = self._successors.get(gone)
+        known = self._backup_hosts.get(gone)
         if known is None or known[0] != rest:
-            if len(self._successors) >= MAX_CACHED_SUCCESSORS:
-                self._successors.clear()
-            self._successors[gone] = known = rest, self.place(rest)
+            if len(self._backup_hosts) >= MAX_CACHED_PLACEMENTS:
+                self._backup_hosts.clear()
+            self._backup_hosts[gone] = known = rest, self.place(rest)
         return known[1]
 
     def list_owned(self, store: int, *, excluding: Collection[int] = ()) -> list[int]:
@@ -240,9 +240,9 @@ class Ownership:
             if backups[partition] is None:
                 rest = {s: w for s, w in self.hosts().items() if s not in excluding}
                 owners = self.place(rest)
-                successors = self.find_successors(owners[partition], excluding)
+                backup_hosts = self.place_backups(owners[partition], excluding)
                 for sibling in members(held_by(owners, {owners[partition]})):
-                    backups[sibling] = successors[sibling]
+                    backups[sibling] = backup_hosts[sibling]
             found.append(backups[partition] or NO_HOST)
         return found
 

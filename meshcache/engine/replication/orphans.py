@@ -209,7 +209,7 @@ class Orphans:
             )
 
     def _list_released_to(self, owner: HostRow, asked: Collection[int]) -> set[int]:
-        """Return what was handed to a dead owner, even if a successor has it by now."""
+        """Return what was handed to a dead owner, even if a new owner has it by now."""
         table, lineage = self._store.backups, self._manager.recovery.lineage
         inherited = [p for p in asked if table.states[p] == BackupState.INHERITED]
         gaps = lineage.list_gaps(inherited, lambda *_: True)

@@ -8,8 +8,8 @@
     4. The owner stops naming the host to writers, until it answers again. The stream
        then repairs its backups, and it is told that they are current.
 
-Otherwise the owner may be the one that fails, and the backups are the best that its
-successors could get. It then leaves step 4 out, and lets only its own callers' writes
+Otherwise the owner may be the one that fails, and the backups are the best that the
+new owners could get. It then leaves step 4 out, and lets only its own callers' writes
 return. The other hosts' writers try the backup again.
 
 The node with the role `BACKUP` does the owner's part.

@@ -451,7 +451,7 @@ def read_backups(
     if now >= store.shared.trusted_until:
         return found
     owners = {runtime.routes[hashed >> PARTITION_SHIFT] for _, hashed in keys}
-    # The backups of a dead owner answer until its successor serves them.
+    # The backups of a dead owner answer until the new owner serves them.
     dead = [member.store for member in runtime.members() if member.state is State.DEAD]
     stores = {*dead[-MAX_DEAD_OWNERS:], *(int.from_bytes(each[:8]) for each in owners)}
     rows = map(store.backups.find_row, stores)

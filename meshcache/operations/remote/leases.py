@@ -215,7 +215,7 @@ class _LeaseCall(Lookup[Granted | Other]):
         return [*map(encode_want, keys, map(self.newer_than.__getitem__, indexes))]
 
     def can_wait_for_owner(self, index: int) -> bool:
-        # Loading is quicker than waiting for the successor of a dead owner.
+        # Loading is quicker than waiting for a dead owner to be replaced.
         is_orphaned = self.runtime.upstreams.is_orphaned(self.keys[index][1])
         return not is_orphaned and not self.runtime.searching
 

@@ -180,7 +180,7 @@ def accept_changes(
     """Back up the changes that the host *owner* has executed, and return a status.
 
     Returns:
-        `HIT` if that is done; `AWAY` if the owner's successor may lack one of them;
+        `HIT` if that is done; `AWAY` if the next owner may lack one of them;
         `LATE` if a value came too late; `BUSY` if this host serves a key without it.
     """
     row, status = store.backups.find_row(owner), HIT

@@ -1,4 +1,4 @@
-"""Prepare a store that has outlived its processes for their successors.
+"""Prepare a store that has outlived its processes for the next ones.
 
 Its partitions become *dormant*: leaving, so that nothing is read from them, and marked,
 so that this host can take them back. `engine.recovery.restarts` decides whether they

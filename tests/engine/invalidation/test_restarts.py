@@ -196,11 +196,11 @@ def test_a_host_keeps_its_entries_while_others_are_replaced(world):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "successor", [True, pytest.param(False, marks=pytest.mark.release)]
+    "replacement", [True, pytest.param(False, marks=pytest.mark.release)]
 )
-def test_a_host_discards_if_all_that_it_knew_are_gone(world, successor):
+def test_a_host_discards_if_all_that_it_knew_are_gone(world, replacement):
     fleet = lose_host(world, "host-1", hosts=2, replicas=1)
-    fleet.start("host-2") if successor else None
+    fleet.start("host-2") if replacement else None
     fleet.shut_down("host-0")
     fleet.simulator.advance(10.0)
     fleet.start("host-1")

@@ -96,11 +96,11 @@ def test_the_stream_sends_a_change_once(mesh, key):
     assert sent + 1 == read_stat(mesh, "host-1", "entries_backed_up")
 
 
-def test_a_write_fails_if_the_successor_of_its_owner_has_a_later_one(mesh, key):
-    successor, clock = mesh.places["host-2"].store, get_engine(mesh, "host-2")._context
-    later = successor.new_version(clock.wall_ns + 60 * 10**9)
-    list(successor.merge((encode(key), b"later", later, NEVER), *clock.clock))
-    successor.backups.find_row(mesh.places["host-1"].store.shared.host).dead_version = 1
+def test_a_write_fails_if_the_new_owner_has_a_later_one(mesh, key):
+    new_owner, clock = mesh.places["host-2"].store, get_engine(mesh, "host-2")._context
+    later = new_owner.new_version(clock.wall_ns + 60 * 10**9)
+    list(new_owner.merge((encode(key), b"later", later, NEVER), *clock.clock))
+    new_owner.backups.find_row(mesh.places["host-1"].store.shared.host).dead_version = 1
 
     with pytest.raises(PeerUnavailable):
         call(mesh, "host-0", "aset", key, "new")

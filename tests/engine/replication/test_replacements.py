@@ -91,7 +91,7 @@ def test_an_owner_that_was_only_paused_during_a_join_takes_its_backups_back(worl
         mesh.simulator.advance(0.1)
         assert sum(map(mesh.held, mesh.places)) <= PARTITIONS
     settle(mesh)
-    mesh.simulator.advance(1.5)  # The previous successors are released at a poll.
+    mesh.simulator.advance(1.5)  # The previous backup hosts are released at a poll.
     assert find_pairs(mesh)  # Each partition has exactly one backup again.
     expected = delete_some(mesh, 1)
     mesh.stop_host("host-0")

@@ -34,7 +34,7 @@ def test_a_read_waits_for_a_paused_owner_whose_backup_is_filling(mesh, monkeypat
     assert STORED == call(mesh, "host-0", "aget_many", STORED)
 
 
-def test_a_host_that_has_handed_over_keeps_the_keys_of_a_successor_that_dies(
+def test_a_host_that_has_handed_over_keeps_the_keys_of_a_new_owner_that_dies(
     mesh, monkeypatch
 ):
     network, leaver = mesh.simulator.network, mesh.simulator.seats[1].machine.me
@@ -46,7 +46,7 @@ def test_a_host_that_has_handed_over_keeps_the_keys_of_a_successor_that_dies(
 
     with monkeypatch.context() as patch:
         stall_snapshots(patch)
-        # The successor dies before the previous owner has become its backup.
+        # The new owner dies before the previous owner has become its backup.
         patch.setattr(network, "send", lose_assignments)
         mesh.drain_host("host-1")
         mesh.simulator.advance(1.5)

@@ -212,7 +212,7 @@ def test_each_outage_gets_the_whole_timeout(world):
         mesh.simulator.advance(1.5)
 
 
-def test_a_read_of_a_dead_host_ends_when_its_successor_answers(world):
+def test_a_read_of_a_dead_host_ends_when_its_replacement_answers(world):
     mesh = fill(world(), nodes=3, hosts=3)
     key = key_on(mesh, "host-1")
     mesh.stop_host("host-1", silent=True)
