@@ -526,7 +526,7 @@ def _check_platform() -> None:
         raise StoreUnavailable("this system does not support fcntl record locks")
     if not native.can_share_memory():
         raise StoreUnavailable(
-            "this processor needs memory fences, which only the compiled extension "
+            "this processor needs memory barriers, which only the compiled extension "
             "has; install a wheel, or reinstall with a C compiler"
         )
     if not read_boot_id():

@@ -20,7 +20,7 @@ compiled = pytest.mark.skipif(not native.built, reason="nothing was compiled")
 
 @pytest.fixture(autouse=True)
 def as_on_arm(monkeypatch):
-    monkeypatch.setattr(native, "_needs_fences", True)
+    monkeypatch.setattr(native, "_needs_barriers", True)
 
 
 def exercise(view):
@@ -79,7 +79,7 @@ def test_a_running_node_has_only_fenced_views_of_shared_memory(
 ):
     if segment == "pure":
         monkeypatch.setattr(native, "segment", lambda: None)
-    with Node(cluster="fences", runtime_dir=str(tmp_path), linger=0) as node:
+    with Node(cluster="barriers", runtime_dir=str(tmp_path), linger=0) as node:
         cache = Cache("c", node=node)
         cache.set("key", 1, tags="tag")
         assert [1, 1] == [cache.get("key"), cache.get("key")]
@@ -94,6 +94,6 @@ def test_a_running_node_has_only_fenced_views_of_shared_memory(
 def test_without_the_extension_no_store_is_shared(tmp_path, monkeypatch):
     monkeypatch.setattr(native, "built", False)
 
-    with pytest.raises(StoreUnavailable, match=r"memory fences.*install a wheel"):
+    with pytest.raises(StoreUnavailable, match=r"memory barriers.*install a wheel"):
         open_store(tmp_path / "user" / "cluster", 4_000_000)
     assert [] == list(tmp_path.iterdir())
