@@ -294,7 +294,9 @@ def test_an_interrupted_write_reaches_its_backup_if_its_owner_has_it(  # noqa: P
 
     prepare_call()()
     points = trace_points(prepare_call())
-    route = [point for point in points if point.code.co_qualname.startswith("Write.")]
+    route = [
+        point for point in points if point.code.co_qualname.startswith("WritePipeline.")
+    ]
     assert "run_now" in {point.code.co_name for point in route}
     for point in points if IS_LONG else route + rng.sample(points, SAMPLE):
         kept = interrupt(prepare_call(), point, TimeIsUp)

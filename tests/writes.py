@@ -1,7 +1,7 @@
 """Every way to change a key, for the simulated histories and the concurrent checker.
 
-A key has a *shape*, which says what it holds and which API reads it. Each `Write` names
-the shapes that it suits and what it promises about the values from before it.
+A key has a *shape*, which says what it holds and which API reads it. Each `WriteMethod`
+names the shapes that it suits and what it promises about the values from before it.
 `tests/test_writes.py` fails if a method of `Cache` or a gateway command is missing.
 
 An "object" holds any value of the oracle. The other shapes hold a number that encodes
@@ -163,7 +163,7 @@ class Api:
         return decode_stamp(await self.read_text(target))
 
 
-class Write(NamedTuple):
+class WriteMethod(NamedTuple):
     """One way to write. `run` returns `REFUSED`, the names that failed, or None.
 
     Attributes:
@@ -184,14 +184,14 @@ class Write(NamedTuple):
         return self.scope not in {"key", "keys"}
 
 
-WRITES: dict[str, Write] = {}
+WRITES: dict[str, WriteMethod] = {}
 STORES, REPLACES, REMOVES, EDITS, KEEPS = Effect
 
 
 def write(name, shapes, effect, scope="key", *, queued=False, covers=()):
     def register(run):
         covered = covers or (name.partition("(")[0],)
-        WRITES[name] = Write(run, covered, tuple(shapes), effect, scope, queued)
+        WRITES[name] = WriteMethod(run, covered, tuple(shapes), effect, scope, queued)
 
     return register
 

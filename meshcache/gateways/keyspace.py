@@ -327,7 +327,8 @@ class Keyspace:
             found = result
             return WriteResult(Status.HIT, b"", result.version, result.stored)
 
-        write, began = writes.Write(region, runtime, Verb.SET, [item]), monotonic()
+        write = writes.WritePipeline(region, runtime, Verb.SET, [item])
+        began = monotonic()
         attempt = region, runtime, Verb.SET, item, hashed
         written = yield from write_locally(
             *attempt, log=write.log, apply=apply, only_reads=program.is_readonly

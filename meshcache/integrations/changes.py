@@ -26,7 +26,11 @@ from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused, ValueTooLarge
 from meshcache.integrations.backends import suppress_write_errors
 from meshcache.logs import Logger
-from meshcache.memoized.invalidations import InvalidationBatch, Write, prepare_function
+from meshcache.memoized.invalidations import (
+    BatchedWrite,
+    InvalidationBatch,
+    prepare_function,
+)
 from meshcache.memoized.methods import Method, wrap_if_method
 from meshcache.redaction import describe_callable
 from meshcache.runtime.loading.chain import skip_store, skip_store_unless
@@ -301,12 +305,14 @@ class Transaction:
                 )
         for write in self._take_writes(committed=committed):
             with suppress(asyncio.CancelledError), suppress_write_errors:
-                if isinstance(write, Write):
+                if isinstance(write, BatchedWrite):
                     await write.arun()
                 else:
                     await asyncio.to_thread(write)
 
-    def _take_writes(self, *, committed: bool) -> Iterator[Write | Callable[[], None]]:
+    def _take_writes(
+        self, *, committed: bool
+    ) -> Iterator[BatchedWrite | Callable[[], None]]:
         """End the transaction, and yield the writes that apply its invalidations."""
         pending, self._calls, self._committed = self._calls, {}, committed
         batch = InvalidationBatch()

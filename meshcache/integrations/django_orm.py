@@ -31,7 +31,7 @@ from meshcache.integrations.changes import (
     iter_subclasses,
 )
 from meshcache.integrations.statements import (
-    Write,
+    WrittenTables,
     list_callers,
     normalize_table,
     parse_write,
@@ -250,7 +250,7 @@ class _Tracker:
             self._record_write(write, count)
             self.apply_if_committed()
 
-    def _record_write(self, write: Write, count: int | None) -> None:
+    def _record_write(self, write: WrittenTables, count: int | None) -> None:
         index, deletion = _index_tables(), self.deletion
         for table in write.list_tables(index.rows, index.links):
             if count != 0:
@@ -308,7 +308,7 @@ class _Tracker:
         self.apply_if_committed()  # SQLite and MySQL commit when it is turned on.
 
 
-def _count_rows(write: Write, cursor: Any) -> int | None:
+def _count_rows(write: WrittenTables, cursor: Any) -> int | None:
     """Return how many rows a statement has changed, if its cursor can tell."""
     is_plain = write.verb in {"update", "delete"} and len(write.tables) == 1
     is_counted = is_plain and cursor.description is None and cursor.rowcount >= 0

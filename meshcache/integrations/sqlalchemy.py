@@ -30,7 +30,7 @@ from meshcache.integrations.changes import (
     track_writer,
 )
 from meshcache.integrations.statements import (
-    Write,
+    WrittenTables,
     list_callers,
     normalize_table,
     parse_write,
@@ -199,7 +199,9 @@ def _find_cascade_sources(tables: set[Any], action: str) -> set[str]:
     return found
 
 
-def _iter_affected(write: Write, *, use_row_events: bool) -> Iterator[Dependency]:
+def _iter_affected(
+    write: WrittenTables, *, use_row_events: bool
+) -> Iterator[Dependency]:
     """Yield the dependencies whose functions a statement invalidates entirely."""
     index = _index_tables()
     for table in write.list_tables(index.rows, index.links):

@@ -13,7 +13,14 @@ from typing import Any, Final, NamedTuple
 
 from meshcache.integrations.sql_text import Code, extract_code
 
-__all__ = ["Write", "list_callers", "normalize_table", "parse_write", "render_sql"]
+__all__ = [
+    "Write",
+    "WrittenTables",
+    "list_callers",
+    "normalize_table",
+    "parse_write",
+    "render_sql",
+]
 
 _VERBS: Final = ("insert", "update", "delete", "replace", "merge", "truncate")
 _WORDS: Final = {verb: re.compile(rf"{verb}\b(?<!_{verb})") for verb in _VERBS}
@@ -43,7 +50,7 @@ _RUNS_INNER: Final = re.compile(
 _CODE_NAME: Final = re.compile(r"""(?:update|into|from)\s+'\d+'|'\d+'|"\d+"|[\w$]+""")
 
 
-class Write(NamedTuple):
+class WrittenTables(NamedTuple):
     """What some SQL may write, in lower case.
 
     Attributes:
@@ -63,7 +70,10 @@ class Write(NamedTuple):
         return self.tables.union(*watched) if cascades else self.tables
 
 
-def parse_write(sql: str, dialect: str = "") -> Write | None:
+Write = WrittenTables  # Its name until release 0.8.
+
+
+def parse_write(sql: str, dialect: str = "") -> WrittenTables | None:
     """Return what the statements in *sql* write, or None if none is a write.
 
     Unless a write plainly has one target, every name in it counts as a table.
@@ -79,12 +89,12 @@ def parse_write(sql: str, dialect: str = "") -> Write | None:
         verb, table = start.groups()
         if verb is None:
             return None
-        return Write(verb.lower(), frozenset([normalize_table(table)]))
+        return WrittenTables(verb.lower(), frozenset([normalize_table(table)]))
     is_short = len(sql) <= _MAX_CACHED_CHARS
     return (_parse_cached if is_short else _parse_text)(sql, dialect)
 
 
-def _parse_text(sql: str, dialect: str) -> Write | None:
+def _parse_text(sql: str, dialect: str) -> WrittenTables | None:
     if not _has_verb(sql):
         return None
     writes = [
@@ -97,7 +107,7 @@ def _parse_text(sql: str, dialect: str) -> Write | None:
         return None
     verbs = {write.verb for write in writes}
     tables = frozenset().union(*(write.tables for write in writes))
-    return Write(verbs.pop() if len(verbs) == 1 else "", tables)
+    return WrittenTables(verbs.pop() if len(verbs) == 1 else "", tables)
 
 
 _parse_cached: Final = lru_cache(maxsize=256)(_parse_text)
@@ -108,7 +118,7 @@ def _has_verb(sql: str) -> bool:
     return any(verb in lower and word.search(lower) for verb, word in _WORDS.items())
 
 
-def _parse_statement(statement: str, code: Code) -> Write | None:
+def _parse_statement(statement: str, code: Code) -> WrittenTables | None:
     """Return what one statement of *code* writes."""
 
     def read_name(name: str) -> str:
@@ -124,16 +134,16 @@ def _parse_statement(statement: str, code: Code) -> Write | None:
         body = " ".join(code.quoted).lower()
         names = re.findall(r'"[^"]+"', body) + re.findall(r"[\w$]+", body)
         tables = frozenset(map(normalize_table, names))
-        return Write(verb, tables) if _has_verb(body) else None
+        return WrittenTables(verb, tables) if _has_verb(body) else None
     if verb not in _VERBS and not (
         _RUNS_INNER.match(statement) and any(_INNER_WRITE.findall(statement))
     ):
         return None
     if (start := _PLAIN_START.match(statement)) and start["table"]:
-        return Write(verb, frozenset([read_name(start["table"])]))
+        return WrittenTables(verb, frozenset([read_name(start["table"])]))
     # SQLite also takes a literal for the name of a table.
     names = [name for name in _CODE_NAME.findall(statement) if name[0] != "'"]
-    return Write(verb, frozenset(map(read_name, names)))
+    return WrittenTables(verb, frozenset(map(read_name, names)))
 
 
 def render_sql(sql: Any, cursor: Any) -> str:

@@ -75,16 +75,16 @@ class _Default:
     def ensure(self, settings: Keywords) -> Lifecycle:
         with self.lock:
             if self.node is None:
-                made = self.create(settings)
+                created = self.create(settings)
                 early, self.provisional = self.provisional, None
-                if early is not None and _is_same(early.config, made.config):
-                    made = early
+                if early is not None and _is_same(early.config, created.config):
+                    created = early
                 elif early is not None:
                     early.stop()
                 watcher.is_guessing = False
-                self.node = made
+                self.node = created
                 for loader in self.loaders.values():
-                    made.register(loader)
+                    created.register(loader)
             elif settings and not self.is_overridden:
                 _check_same(self.node.config, dict(settings | self.overrides))
             return self.node

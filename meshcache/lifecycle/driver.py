@@ -233,7 +233,7 @@ class Driver:
         for address in (lost := transport.pop_lost()):
             transport.expect_free_ports(address)
             self._apply_effects(engine.connection_lost(address, monotonic()))
-        for address in transport.pop_made():
+        for address in transport.pop_connected():
             self._apply_effects(engine.connection_made(address, monotonic()))
         while self._posts:
             self._apply_effects(self._posts.popleft()(engine, monotonic()))

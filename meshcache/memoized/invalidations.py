@@ -29,7 +29,7 @@ class _Group(NamedTuple):
     cleared: list[Region]
 
 
-class Write(NamedTuple):
+class BatchedWrite(NamedTuple):
     """One write of a batch, which can run once."""
 
     runtime: Runtime | None
@@ -78,18 +78,20 @@ class InvalidationBatch:
             group.keys.setdefault(handles._aliases, []).extend(keys)
         return True
 
-    def list_writes(self) -> Iterator[Write]:
+    def list_writes(self) -> Iterator[BatchedWrite]:
         """Yield the writes to call. Each one may fail without affecting the others."""
         for region, runtime, keys, cleared in self._groups.values():
             if all_keys := [
                 region.shorten_key(k) for own in keys.values() for k in own
             ]:
-                yield Write(runtime, delete_many(region, runtime, all_keys))
+                yield BatchedWrite(runtime, delete_many(region, runtime, all_keys))
             for aliases, own in keys.items():
-                yield Write(runtime, aliases.delete(runtime, own, any_further=True))
+                yield BatchedWrite(
+                    runtime, aliases.delete(runtime, own, any_further=True)
+                )
             for at in range(0, len(cleared), MAX_BROADCAST_RECORDS):
                 first, *others = cleared[at : at + MAX_BROADCAST_RECORDS]
-                yield Write(runtime, clear(first, runtime, *others))
+                yield BatchedWrite(runtime, clear(first, runtime, *others))
 
 
 async def prepare_function(function: Any, calls: Iterable[tuple[Any, ...]]) -> None:

@@ -87,7 +87,7 @@ def shield(
 def resume(runtime: Runtime, steps: Steps[object], step: Step) -> Steps[None]:
     """Return the rest of *steps*, which were interrupted at *step*."""
 
-    def go_on() -> Steps[None]:
+    def continue_steps() -> Steps[None]:
         with closing(steps):
             try:
                 yield 0.0  # A generator that has not started would not clean up.
@@ -106,7 +106,7 @@ def resume(runtime: Runtime, steps: Steps[object], step: Step) -> Steps[None]:
             except StopIteration:
                 return
 
-    next(rest := go_on())
+    next(rest := continue_steps())
     return rest
 
 

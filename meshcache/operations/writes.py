@@ -1,6 +1,7 @@
 """Set, delete, touch and increment keys.
 
-Each operation is a generator of steps. A `Write` deals with everybody in this order:
+Each operation is a generator of steps. A `WritePipeline` deals with everybody in this
+order:
 
     1. The owner executes the write: this host's store, or another (`remote.writes`).
        With backups, this host first needs a witness for a conditional write.
@@ -56,7 +57,7 @@ from meshcache.operations.remote.copies import (
 )
 from meshcache.operations.remote.retry import (
     SLICE_KEYS,
-    Made,
+    FailedAttempts,
     list_attempts,
     split_batches,
 )
@@ -110,13 +111,13 @@ def write(
     """
     if runtime is None:
         return _write_without_node(region, verb, items)
-    steps = Write(region, runtime, verb, items).run_in_turn()
+    steps = WritePipeline(region, runtime, verb, items).run_in_turn()
     return shield(region, runtime, steps, verb, items)
 
 
 def undo_later(region: Region, runtime: Runtime, item: Change) -> None:
     """Delete *item* in the background, after the detached write that may add it."""
-    steps = Write(region, runtime, Verb.DELETE, [item]).run_in_turn()
+    steps = WritePipeline(region, runtime, Verb.DELETE, [item]).run_in_turn()
     detach(region, runtime, steps, Verb.DELETE, [item], is_cleanup=True)
 
 
@@ -130,7 +131,7 @@ def _write_without_node(
 
 
 @final
-class Write:
+class WritePipeline:
     """The items of one call, from their owners to their backups. It has no shield.
 
     Attributes:
@@ -177,27 +178,29 @@ class Write:
         region, runtime, verb, log = self._region, self._runtime, self._verb, self.log
         if runtime.store.holds(hashed):
             started = monotonic()
-            if (result := self._try_here(hashed, started)) is None:
+            if (result := self._try_local_write(hashed, started)) is None:
                 return None
             if not (log.outdated or log.executed):
                 return result
             results: Results = [result]
             timer = self._start_timer(hashed)
         elif (call := start_write(region, runtime, verb, self._items)) is not None:
-            made, seconds = self._send_now(call, hashed)
+            failed, seconds = self._send_now(call, hashed)
             started, results = call.started, call.results
-            if not (made or call.outdated or call.executed or seconds >= SLOW_SECONDS):
+            if not (
+                failed or call.outdated or call.executed or seconds >= SLOW_SECONDS
+            ):
                 runtime.calls.count("write", seconds)
                 return results[0]
             timer = self._start_timer(hashed, call, seconds)
-            if made:
-                return self._go_on(self.finish(call, made), timer)
+            if failed:
+                return self._continue_in_runner(self.finish(call, failed), timer)
             log.outdated, log.executed = [*call.outdated], [*call.executed]
         else:
             return None
         has_readers = log.outdated and not drop_copies_now(runtime, *log.outdated)
         if has_readers or (log.executed and not self._back_up_now(results, timer)):
-            return self._go_on(self.confirm(results, started), timer)
+            return self._continue_in_runner(self.confirm(results, started), timer)
         timer.finish()
         return results[0]
 
@@ -211,7 +214,7 @@ class Write:
             timer.add(call, None, seconds)
         return timer
 
-    def _try_here(self, hashed: int, now: float) -> WriteResult | None:
+    def _try_local_write(self, hashed: int, now: float) -> WriteResult | None:
         runtime, (item,) = self._runtime, self._items
         is_behind = runtime.detached.by_key or runtime.recovery.pending
         if is_behind or now >= runtime.store.shared.trusted_until:
@@ -224,15 +227,17 @@ class Write:
             raise
         return done if type(done) is WriteResult and done is not NOT_OURS else None
 
-    def _send_now(self, call: Call, hashed: int) -> tuple[Made, float]:
+    def _send_now(self, call: Call, hashed: int) -> tuple[FailedAttempts, float]:
         """Do the request of `send`; return its failed attempts, and its seconds."""
         runtime, began = self._runtime, perf_counter()
         deadline = call.started + runtime.config.request_timeout
         call.parts[0].is_resumable, replies = True, None
         try:
             replies = runtime.connections.exchange(call.parts, deadline)
-            made = () if call.take(replies) else list_attempts(call, replies, deadline)
-            return made, perf_counter() - began
+            failed = (
+                () if call.take(replies) else list_attempts(call, replies, deadline)
+            )
+            return failed, perf_counter() - began
         except BaseException:
             if replies is None:
                 steps = self.send(call)
@@ -266,7 +271,7 @@ class Write:
             raise
         return (yield from self.confirm(results, started))
 
-    def _go_on(
+    def _continue_in_runner(
         self, steps: Steps[Results], timer: CallTimer
     ) -> WriteResult | Unreached:
         steps = shield(self._region, self._runtime, steps, self._verb, self._items)
@@ -280,20 +285,22 @@ class Write:
         deadline = call.started + self._runtime.config.request_timeout
         try:
             replies = [*(yield SendRequests(call.parts, deadline))]
-            made = () if call.take(replies) else list_attempts(call, replies, deadline)
+            failed = (
+                () if call.take(replies) else list_attempts(call, replies, deadline)
+            )
         except BaseException:
             self._abandon(self._items, call.parts)
             raise
-        if made or call.outdated or call.executed or self.log.outdated:
-            return (yield from self.finish(call, made))
+        if failed or call.outdated or call.executed or self.log.outdated:
+            return (yield from self.finish(call, failed))
         return call.results
 
-    def finish(self, call: Call | None, made: Made = ()) -> Steps[Results]:
-        """Do all that a compiled *call* has left. It has *made* failed attempts."""
+    def finish(self, call: Call | None, failed: FailedAttempts = ()) -> Steps[Results]:
+        """Do all that a compiled *call* has left, after its *failed* attempts."""
         log = self.log
-        if call is None or made:
+        if call is None or failed:
             started = monotonic()
-            results = yield from self.execute(made)
+            results = yield from self.execute(failed)
         else:
             started, results = call.started, call.results
             log.outdated += call.outdated
@@ -302,20 +309,20 @@ class Write:
             yield from self.confirm(results, started)
         return results
 
-    def execute(self, made: Made = ()) -> Steps[Results]:
+    def execute(self, failed: FailedAttempts = ()) -> Steps[Results]:
         """Have the owners execute the items, and keep the outbox in step with that."""
         region, runtime, items, log = self._region, self._runtime, self._items, self.log
         keys, queued = [(item.key, key_hash(item.key)) for item in items], None
         results: Results = [NOT_OURS] * len(items)
         try:
-            log.sent += [attempt.part for attempt, _ in made]
-            if runtime.recovery.pending and not made:
+            log.sent += [attempt.part for attempt, _ in failed]
+            if runtime.recovery.pending and not failed:
                 queued = yield from find_queued(runtime, self._verb, items)
             if monotonic() >= runtime.store.shared.trusted_until:
                 yield from wait_until_caught_up(
                     runtime, self._describe(keys), region.outage_timeout, log.since
                 )
-            if made:
+            if failed:
                 left = [*range(len(keys))]
             else:
                 left = yield from self._execute_here(keys, results)
@@ -323,7 +330,9 @@ class Write:
                 yield self._describe(keys)
                 yield from await_cluster(region, runtime)
                 theirs = [*map(items.__getitem__, left)], [*map(keys.__getitem__, left)]
-                writing = write_remote(region, runtime, self._verb, *theirs, log, made)
+                writing = write_remote(
+                    region, runtime, self._verb, *theirs, log, failed
+                )
                 for index, result in zip(left, (yield from writing), strict=True):
                     results[index] = result
         except BaseException:
@@ -425,7 +434,7 @@ class Write:
         left = {i: item for i, item in items.items() if is_unconditional(verb, item)}
         try:
             while left and not region.lenient and (yield from wait.pause()):
-                again = Write(region, runtime, verb, [*left.values()])
+                again = WritePipeline(region, runtime, verb, [*left.values()])
                 again.log.since = started
                 repeated = yield from again.execute()
                 again._select_backed_up()
@@ -465,12 +474,12 @@ def drop_own_copies(
 def run_write(
     region: Region, runtime: Runtime | None, verb: Verb, item: Change, hashed: int = 0
 ) -> WriteResult:
-    """Do `write_one` on this thread, by `Write.run_now` if that is possible."""
+    """Do `write_one` on this thread, by `WritePipeline.run_now` if possible."""
     _count(region, verb, item)
     result, hashed = None, hashed or key_hash(item.key)
     try:
         if runtime is not None:
-            result = Write(region, runtime, verb, (item,)).run_now(hashed)
+            result = WritePipeline(region, runtime, verb, (item,)).run_now(hashed)
     except BaseException:
         # After an interrupt between two stages, nobody else would tell the backup.
         if runtime is not None and runtime.has_backups and not runtime.closed:
@@ -622,7 +631,7 @@ def _write_slice(  # noqa: PLR0917
     if runtime is None:
         results = yield from _write_without_node(region, verb, items)
     else:
-        rest = Write(region, runtime, verb, items)
+        rest = WritePipeline(region, runtime, verb, items)
         rest.log.outdated = outdated  # Those copies are dropped in the same round.
         results = yield from rest.run()
     positions = [start + index for index in left] if start else left
@@ -654,7 +663,9 @@ def _back_up_entries(
     if is_here and not (yield from find_witness(runtime)):
         return  # This host is cut off, and discards its loads when it returns.
     # No entry has this version, so the owners only name the backup hosts.
-    probe = Write(region, runtime, Verb.SET, [Change(k, b"", 0, when=1) for k in keys])
+    probe = WritePipeline(
+        region, runtime, Verb.SET, [Change(k, b"", 0, when=1) for k in keys]
+    )
     yield from probe.execute()
     for each in probe.log.executed:
         each.must_read = not each.version

@@ -159,15 +159,15 @@ class Shared:
         header = memoryview(memory)[: at.PAGE].cast("Q")
         header[SharedHeader.TAG_SLOTS] = at.count_tag_slots(max_bytes)
         header[SharedHeader.TAG_ROWS] = at.count_tag_rows(max_bytes)
-        made = cls(memory)
-        made.words[SharedHeader.ID] = host
-        made.words[SharedHeader.BOOT] = boot
-        made.words[SharedHeader.BYTES] = max_bytes
-        made.words[SharedHeader.SEGMENTS] = segments
-        made.floors[:] = array("Q", [CLOSED]) * PARTITIONS
+        shared = cls(memory)
+        shared.words[SharedHeader.ID] = host
+        shared.words[SharedHeader.BOOT] = boot
+        shared.words[SharedHeader.BYTES] = max_bytes
+        shared.words[SharedHeader.SEGMENTS] = segments
+        shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
         # The magic number comes last: a reader sees all of it or none.
-        made.words[SharedHeader.MAGIC] = MAGIC
-        return made
+        shared.words[SharedHeader.MAGIC] = MAGIC
+        return shared
 
     @staticmethod
     def is_valid(memory: mmap, boot: int) -> bool:

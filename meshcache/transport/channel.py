@@ -225,8 +225,8 @@ def create_channel(
     kind = native.channel()
     sealed = None if kind is None or key is None else create_compiled_context(key)
     if kind is not None and (key is None or sealed is not None):
-        made: Channel = kind(socket.fileno(), sealed, max_frame, server)
-        return made
+        channel: Channel = kind(socket.fileno(), sealed, max_frame, server)
+        return channel
     return Channel(socket, key, max_frame, server=server)
 
 

@@ -77,7 +77,7 @@ class Links:
         self.by_address: Final[dict[str, Link]] = {}
         self._by_socket: dict[object, Link] = {}
         self._lost: list[str] = []
-        self._made: dict[str, None] = {}
+        self._connected: dict[str, None] = {}
 
     def connect(self, address: str, endpoint: str, plane: Plane) -> Link | None:
         """Return the link to *address*; None, reported as lost, if none can be made."""
@@ -204,7 +204,7 @@ class Links:
             elif event is monitors.Event.MADE:
                 link.established, link.keys_refused = True, 0
                 self._sockets.keyring.remember(link.address, link.keys[0])
-                self.report_made(link)
+                self.report_connected(link)
             elif event is not monitors.Event.REFUSED or not self._try_next_key(link):
                 link.failed = True
                 if event is monitors.Event.REFUSED:
@@ -212,27 +212,27 @@ class Links:
                 if not link.tunnelled:
                     self.report_lost(link)
 
-    def report_made(self, link: Link) -> None:
+    def report_connected(self, link: Link) -> None:
         """Record that a process answers on *link*."""
         link.lost = False
-        self._made[link.address] = None
+        self._connected[link.address] = None
 
     def report_lost(self, link: Link) -> None:
         """Record that *link* was refused or broke, once until it is made again."""
         if not link.lost:
             link.lost = True
             self._lost.append(link.address)
-            self._made.pop(link.address, None)
+            self._connected.pop(link.address, None)
 
     def pop_lost(self) -> list[str]:
         """Return the addresses that were lost since the last call."""
         lost, self._lost = self._lost, []
         return lost
 
-    def pop_made(self) -> list[str]:
+    def pop_connected(self) -> list[str]:
         """Return the addresses that connected since the last call, and still are."""
-        made, self._made = self._made, {}
-        return list(made)
+        connected, self._connected = self._connected, {}
+        return list(connected)
 
     def close_idle(self, unused_since: float) -> None:
         """Close the links without traffic since that time."""

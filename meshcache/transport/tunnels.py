@@ -131,7 +131,7 @@ class Tunnels:
             unwrapped = unwrap_frame(arrival.frame)
             if unwrapped is not None:
                 yield from self._handle_reply(*unwrapped)
-        lost, made = self._carriers.pop_lost(), self._carriers.pop_made()
+        lost, connected = self._carriers.pop_lost(), self._carriers.pop_connected()
         now, self.deadline = monotonic(), NEVER
         for tunnel in list(self._by_link.values()):
             carrier = tunnel.carrier
@@ -141,7 +141,7 @@ class Tunnels:
             if carrier and (carrier.socket.closed or carrier.address in lost):
                 self._interrupt(tunnel, now)
             if not tunnel.is_open:
-                if carrier and carrier.address in made:
+                if carrier and carrier.address in connected:
                     tunnel.request_at = now
                 self._try_to_open(tunnel, now)
         self._close_unused_carriers(now)
@@ -165,7 +165,7 @@ class Tunnels:
         if not tunnel.is_open:
             tunnel.is_open = True
             tunnel.request_at = NEVER
-            self._direct.report_made(link)
+            self._direct.report_connected(link)
             self._direct.flush(link, partial(self.send, link))
         if frame:
             link.used = monotonic()
@@ -205,7 +205,7 @@ class Tunnels:
         if tunnel.is_open and tunnel.envelope.bulk and not link.socket.closed:
             # The direct connection takes over, and replies on the old route are lost.
             self._direct.report_lost(link)
-            self._direct.report_made(link)
+            self._direct.report_connected(link)
 
 
 # --- Relaying frames from the host's fixed port to its other workers ----------------
@@ -307,7 +307,7 @@ class Relay:
                 self._sockets.traffic.frames_relayed += 1
                 reply = RelayEnvelope(RelayKind.REPLY, envelope.tunnel)
                 self.reply(RelayedRoute(envelope.origin, reply), frame)
-        self._links.pop_made()
+        self._links.pop_connected()
         for name in self._links.pop_lost():
             # The next worker at that port must not wait for this link's backoff.
             self._links.close(name)

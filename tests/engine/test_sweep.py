@@ -38,7 +38,9 @@ def test_no_key_is_lost_if_a_host_fails_during_a_change(change):
 @pytest.mark.release
 def test_the_sweep_notices_writes_that_do_not_wait_for_backups(world, monkeypatch):
     monkeypatch.setattr(
-        writes.Write, "_select_backed_up", lambda write: write.log.executed.clear()
+        writes.WritePipeline,
+        "_select_backed_up",
+        lambda write: write.log.executed.clear(),
     )
 
     with pytest.raises(InvariantBroken, match=r"^(stale|undone|lost)"):

@@ -61,7 +61,7 @@ class Peer:
         self.transport.poll(seconds)
         self.arrived += self.transport.receive()
         self.lost += self.transport.pop_lost()
-        self.made += self.transport.pop_made()
+        self.made += self.transport.pop_connected()
 
     def send(self, address: str, frame: bytes, plane: str = "control") -> None:
         self.transport.send(address, frame, getattr(self.transport, plane))

@@ -103,7 +103,7 @@ class Attempt(NamedTuple):
         return cast("Upstream", self.part.upstream)
 
 
-Made: TypeAlias = Sequence[tuple[Attempt, list[int]]]
+FailedAttempts: TypeAlias = Sequence[tuple[Attempt, list[int]]]
 """The first attempts of a call, each with the positions of its keys."""
 
 
@@ -132,7 +132,7 @@ def find_turn(runtime: Runtime, parts: Iterable[PeerRequest], started: float) ->
 
 def list_attempts(
     call: Call, replies: Replies, deadline: float, turns_at: float = NEVER
-) -> Made:
+) -> FailedAttempts:
     """Return the attempts of a compiled call that its *replies* have not completed.
 
     It has kept their leases and copies, so each counts as a plain request.
@@ -173,7 +173,7 @@ class RemoteCall(ABC, Generic[Result]):
         self.fetched: Container[bytes] = ()
         self.deadline = monotonic() + runtime.config.request_timeout
         self._end = NEVER
-        self._made: Made = ()
+        self._failed_attempts: FailedAttempts = ()
         self._pending: list[int] = []
         self._redirected: set[tuple[int, int]] = set()
         self._must_pause = False
@@ -276,17 +276,18 @@ class RemoteCall(ABC, Generic[Result]):
 
     # --- the loop ----------------------------------------------------------------
 
-    def resume(self, made: Made) -> list[int]:
-        """Let `run` go on from the attempts that were *made*; return their keys."""
-        self._made, self.deadline = made, made[0][0].deadline
-        return [index for _, indexes in made for index in indexes]
+    def resume(self, failed_attempts: FailedAttempts) -> list[int]:
+        """Let `run` continue after some *failed_attempts*; return their keys."""
+        self._failed_attempts = failed_attempts
+        self.deadline = failed_attempts[0][0].deadline
+        return [index for _, indexes in failed_attempts for index in indexes]
 
     def run(self, indexes: list[int]) -> Steps[None]:
         """Serve or abandon each key."""
-        made, self._made = self._made, ()
-        for attempt in made:
+        failed_attempts, self._failed_attempts = self._failed_attempts, ()
+        for attempt in failed_attempts:
             self.handle_reply(*attempt)
-        if not made:
+        if not failed_attempts:
             yield from self.send(indexes)
         runtime, delay = self.runtime, MIN_RETRY_DELAY
         self._is_retrying = True

@@ -58,7 +58,7 @@ def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
     upstream = runtime.upstreams.by_host[runtime.routes[partition_of(mesh.hash(key))]]
     size, log = int(MIN_BYTES_PER_SECOND), writes.WriteLog()
     region = mesh.cache(mesh.simulator.seats[0], "c").region
-    call = writes._Write(runtime, Verb.SET, [], [], region=region, log=log)
+    call = writes._RemoteWrite(runtime, Verb.SET, [], [], region=region, log=log)
 
     parts = [call.build_request(upstream, [bytes(n)]) for n in (0, size)]
 
