@@ -2,7 +2,7 @@
 
 A loop may be blocked by sync code, closed, or stopped between `run_until_complete`
 calls. The I/O thread pings a loop whose work took `PING_AFTER` seconds, and abandons
-that work if the loop has not responded after `STALL_TIMEOUT` more.
+that work if the loop has not responded after `LOOP_STALL_TIMEOUT` more.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 PING_AFTER: Final = 0.25
-STALL_TIMEOUT: Final = 0.75
+LOOP_STALL_TIMEOUT: Final = 0.75
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks while any loop has work."""
@@ -89,7 +89,7 @@ class Loops:
         """Return whether *loop* is known to be stalled."""
         asked = self._pinged_at.get(loop)
         return loop.is_closed() or (
-            asked is not None and monotonic() > asked + STALL_TIMEOUT
+            asked is not None and monotonic() > asked + LOOP_STALL_TIMEOUT
         )
 
     def check_stalls(self) -> None:

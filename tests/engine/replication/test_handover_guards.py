@@ -11,7 +11,11 @@ from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.follower import Follower
 from meshcache.engine.replication.merging import encode_release
 from meshcache.engine.replication.promotion import Promotions
-from meshcache.engine.replication.source import STALL_TIMEOUT, Departures, StreamSource
+from meshcache.engine.replication.source import (
+    RECEIVER_STALL_TIMEOUT,
+    Departures,
+    StreamSource,
+)
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.runtime.runtime import Outage
 from meshcache.store.partitions import State, pack, unpack
@@ -125,7 +129,7 @@ def test_a_stranded_partition_is_dropped_when_its_handover_stalls(lone):
     list(manager.release([5], 7, 0))  # That host never fetches it.
     manager.recovery.ledger.mark_stranded(5)
 
-    lone.simulator.advance(STALL_TIMEOUT + 3.0)
+    lone.simulator.advance(RECEIVER_STALL_TIMEOUT + 3.0)
 
     assert State.HELD is manager.store.shared.get_state(5)
 

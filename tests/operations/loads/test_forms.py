@@ -193,7 +193,7 @@ def test_a_batch_that_blocks_its_loop_is_stored_on_other_hosts(
     pair, name, owned_by, until, monkeypatch
 ):
     monkeypatch.setattr("meshcache.runtime.loading.loops.PING_AFTER", 0.0)
-    monkeypatch.setattr("meshcache.runtime.loading.loops.STALL_TIMEOUT", 0.0)
+    monkeypatch.setattr("meshcache.runtime.loading.loops.LOOP_STALL_TIMEOUT", 0.0)
     caller, owner = pair
     key, loops = owned_by(owner, name), caller._runtime.loops
 

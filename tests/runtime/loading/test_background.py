@@ -11,7 +11,7 @@ import pytest
 
 from meshcache.config import Config
 from meshcache.runtime.loading.background import Background
-from meshcache.runtime.loading.loops import PING_AFTER, STALL_TIMEOUT, Loops
+from meshcache.runtime.loading.loops import LOOP_STALL_TIMEOUT, PING_AFTER, Loops
 from meshcache.testing import time_travel
 
 PATIENCE = 10.0
@@ -277,7 +277,7 @@ def test_refresh_moves_off_a_stopped_loop(make, time, loops, caplog, closed):
     refresh = loop.run_until_complete(request())
     if closed:
         loop.close()
-    for moment in (PING_AFTER, STALL_TIMEOUT):
+    for moment in (PING_AFTER, LOOP_STALL_TIMEOUT):
         loops.check_stalls()
         assert not refresh.done()
         time.advance(moment + 0.1)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from meshcache.runtime.loading.loops import PING_AFTER, STALL_TIMEOUT, Loops
+from meshcache.runtime.loading.loops import LOOP_STALL_TIMEOUT, PING_AFTER, Loops
 from meshcache.testing import time_travel
 
 
@@ -18,7 +18,7 @@ def time():
 
 def look_for_long(loops, time):
     """Look as the I/O thread does, until every loop would have been given up."""
-    for moment in (0, PING_AFTER, STALL_TIMEOUT):
+    for moment in (0, PING_AFTER, LOOP_STALL_TIMEOUT):
         time.advance(moment + 0.01)
         loops.check_stalls()
 
