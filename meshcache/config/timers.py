@@ -12,10 +12,11 @@ docs/internals/protocol.md says what each inequality prevents.
 
 In a start or a stop, whoever waits for something waits longer than that can take:
 
-    a call for its restarting host    FOUNDING_TIMEOUT + OWNER_TIMEOUT < RESTART_TIMEOUT
+    a call for its restarting host    BOOTSTRAP_TIMEOUT + OWNER_TIMEOUT
+                                          < RESTART_TIMEOUT
     a server for such a call          RESTART_TIMEOUT < SERVER_PATIENCE
     a server for a worker's start     REBUILD_SECONDS + START_TIMEOUT < SERVER_PATIENCE
-    a stopping host for a new one     START_DELAY + FOUNDER_HEAD_START
+    a stopping host for a new one     START_DELAY + FIRST_PROCESS_HEAD_START
                                           < REPLACEMENT_TIMEOUT
     a server for a stop               REPLACEMENT_TIMEOUT + STOP_TIMEOUT
                                           < SERVER_PATIENCE
@@ -23,7 +24,7 @@ In a start or a stop, whoever waits for something waits longer than that can tak
                                           + SWITCH_SECONDS + CLOSE_TIMEOUT
                                           < STOP_TIMEOUT
     a handover for a dead sibling     MIN_SUSPICION_SECONDS < HANDOVER_STALL_TIMEOUT
-    a script for a handover           HANDOVER_STALL_TIMEOUT < PROBATION_SECONDS
+    a script for a handover           HANDOVER_STALL_TIMEOUT < STANDBY_SECONDS
 
 All but `START_DELAY` are limits: a check ends each wait as soon as its cause is gone.
 """
@@ -82,22 +83,22 @@ REBUILD_SECONDS: Final = 15.0
 START_TIMEOUT: Final = 10.0
 """For a node's I/O thread to open its sockets."""
 
-FOUNDER_HEAD_START: Final = 1.0
+FIRST_PROCESS_HEAD_START: Final = 1.0
 """Only the process that has opened an unused store may join its cluster this early."""
 
 REFUSAL_WINDOW: Final = 1.5
 """A connection to a seed that fails within this was refused; later, it timed out."""
 
-FOUNDING_TIMEOUT: Final = 15.0
+BOOTSTRAP_TIMEOUT: Final = 15.0
 """The silence of the seeds before a host starts a cluster. A resolver needs 10."""
 
 PATIENT_TIMEOUT: Final = 10.0
 """Calls with at least this `outage_timeout`, the default, also wait for a restart."""
 
-RESTART_TIMEOUT: Final = FOUNDING_TIMEOUT + 5.0
+RESTART_TIMEOUT: Final = BOOTSTRAP_TIMEOUT + 5.0
 """For calls, while their restarted host decides whether its entries are valid."""
 
-GIVE_UP_SECONDS: Final = 2 * FOUNDING_TIMEOUT
+GIVE_UP_SECONDS: Final = 2 * BOOTSTRAP_TIMEOUT
 """A restarted host discards its entries if the others still do not answer or agree."""
 
 STALE_ANSWER_TIMEOUT: Final = 40.0
@@ -115,7 +116,7 @@ UNREACHABLE_TIMEOUT: Final = 15.0
 A handshake can take several seconds on a busy machine.
 """
 
-PROBATION_SECONDS: Final = 10.0
+STANDBY_SECONDS: Final = 10.0
 """For how long a script must be needed, or not, before partitions move for that."""
 
 # --- A stop --------------------------------------------------------------------------

@@ -47,14 +47,6 @@ from meshcache.host.files import (
     remove_other_layouts,
     remove_store,
 )
-from meshcache.host.founding import (
-    Size,
-    create_files,
-    discard_files,
-    draw_store_id,
-    find_emptied,
-    reuse_files,
-)
 from meshcache.host.leftovers import absorb_leftovers
 from meshcache.host.lingering import identify_server
 from meshcache.host.locks import (
@@ -66,6 +58,14 @@ from meshcache.host.locks import (
     Locks,
 )
 from meshcache.host.memory import allocate_private, make_reserver, read_boot_id
+from meshcache.host.preparation import (
+    Size,
+    create_files,
+    discard_files,
+    draw_store_id,
+    find_emptied,
+    reuse_files,
+)
 from meshcache.host.recovery import map_recovery
 from meshcache.host.seals import write_seal
 from meshcache.host.upgrade import list_earlier_stores, migrate
@@ -157,7 +157,7 @@ class StoreHandle:
 
     Attributes:
         store: the open store.
-        founder: whether no other process used the store when this one opened it.
+        is_first: whether no other process used the store when this one opened it.
         path: the store's directory; None for a private store.
         locks: its lock file.
         requires_size: whether this process asks for a size of its own.
@@ -177,7 +177,7 @@ class StoreHandle:
         copy_bytes: int = 0,
     ) -> None:
         self.path: Final = path
-        self.founder = True
+        self.is_first = True
         self.requires_size = True
         self.may_be_on_disk = False
         self.users = self.min_linger = 0
@@ -565,7 +565,7 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
     if locks.has_users():
         if Access.JOIN not in request.access:
             raise ValueError("other processes are using this store")
-        return _open_files(path, locks, request, founder=False)
+        return _open_files(path, locks, request, is_first=False)
     if Access.REUSE not in request.access:
         raise ValueError("no process is using this store")
     emptied = find_emptied(path)
@@ -579,7 +579,7 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
     if Access.CREATE not in request.access:
         raise ValueError("this host has no store")
     create_files(path, request.size)
-    handle = _open_files(path, locks, request, founder=True)
+    handle = _open_files(path, locks, request, is_first=True)
     if emptied is not None:
         succeed_emptied(handle.store.shared, emptied, monotonic())
     return handle
@@ -591,7 +591,7 @@ def _reuse(path: Path, locks: Locks, request: _Request) -> StoreHandle | None:
     if not reuse_files(path, request.size, _open_unshared):
         return None
     try:
-        handle = _open_files(path, locks, request, founder=True)
+        handle = _open_files(path, locks, request, is_first=True)
     except (OSError, ValueError) as error:
         discard_files(path, discards.count_entries(path), _describe_error(error))
         return None
@@ -603,7 +603,7 @@ def _reuse(path: Path, locks: Locks, request: _Request) -> StoreHandle | None:
 
 
 def _open_files(
-    path: Path, locks: Locks, request: _Request, *, founder: bool
+    path: Path, locks: Locks, request: _Request, *, is_first: bool
 ) -> StoreHandle:
     shared = map_existing(path / "shared")
     if not Shared.is_valid(shared, read_boot_id()):
@@ -611,7 +611,7 @@ def _open_files(
     numbers = range(Shared(shared).words[SharedHeader.SEGMENTS])
     memories = [map_existing(path / str(number)) for number in numbers]
     size, max_bytes = request.size, Shared(shared).max_bytes
-    if founder:
+    if is_first:
         create_coherence(path, request.copy_bytes, max_bytes)
     slot = _claim_slot(locks)
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
@@ -627,7 +627,7 @@ def _open_files(
         greenlets=request.greenlets,
         copy_bytes=request.copy_bytes,
     )
-    handle.founder, handle.requires_size = founder, size.is_required
+    handle.is_first, handle.requires_size = is_first, size.is_required
     return handle
 
 

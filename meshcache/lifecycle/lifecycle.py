@@ -248,7 +248,7 @@ class Lifecycle:
             self._rebind()
             runner.stop(LEAVE_TIMEOUT)
             raise
-        is_late = not (is_asked or self.starts_with_worker) and runtime.handle.founder
+        is_late = not (is_asked or self.starts_with_worker) and runtime.handle.is_first
         if is_late and config.seeds:
             warn_of_late_start()
 

@@ -105,7 +105,7 @@ class ClusterRunner(Runner):
             if (
                 self._config.observer
                 and handle.path
-                and handle.founder
+                and handle.is_first
                 and handle.users == 1
             ):
                 # The application is stopped, so no other process can serve its keys.
@@ -184,7 +184,7 @@ class ClusterRunner(Runner):
             self._clock.offset_ns,
             store=handle.store,
             recovery=map_recovery(handle.store, handle.path),
-            founder=handle.founder,
+            is_first=handle.is_first,
             kind=self._kind if config.seeds else ProcessKind.SERVING,
             expecting=config.directory or bool(config.seeds),
             rank=self._rank,
@@ -211,7 +211,7 @@ class ClusterRunner(Runner):
     def begin_serving(self) -> None:
         """Take keys, now that the process is known to serve."""
         self._kind = ProcessKind.SERVING
-        self.runtime.end_probation()
+        self.runtime.end_standby()
 
     def _make_driver(self, runtime: Runtime) -> Driver:
         self._driver = Driver(
@@ -336,7 +336,7 @@ class ClusterRunner(Runner):
         self._silent = self._find_silent(self._discovery.sharing if is_lone else set())
         if (
             is_lone
-            or handle.founder
+            or handle.is_first
             or len(siblings) > 1
             or len(handle.processes()) == 1
         ):

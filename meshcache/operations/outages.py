@@ -14,7 +14,7 @@ from typing import Final, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic
 from meshcache.config.timers import (
-    FOUNDING_TIMEOUT,
+    BOOTSTRAP_TIMEOUT,
     PATIENT_TIMEOUT,
     RESTART_TIMEOUT,
 )
@@ -121,9 +121,9 @@ class OutageWait:
         runtime = self._runtime
         self.record_failure()
         hosts = frozenset(runtime.routes[each >> PARTITION_SHIFT] for each in hashes)
-        is_cut_off = hosts and all(map(runtime.upstreams.is_cut_off, hosts))
+        is_futile = hosts and all(map(runtime.upstreams.is_unreachable, hosts))
         end = self.find_end()
-        self._has_waited = not (is_cut_off or runtime.closed or monotonic() >= end)
+        self._has_waited = not (is_futile or runtime.closed or monotonic() >= end)
         if self._has_waited:
             yield from self._turns.wait((hosts, self._timeout), RETRY_DELAY, end)
         else:
@@ -195,13 +195,13 @@ def await_cluster(region: Region, runtime: Runtime) -> Steps[None]:
     """Wait while the seeds are being looked up, or refuse connections.
 
     A cache that ignores failed writes does not wait. Both states end within
-    `FOUNDING_TIMEOUT`. The node then gets one request timeout to meet the hosts that it
-    has found, and one to take its partitions.
+    `BOOTSTRAP_TIMEOUT`. The node then gets one request timeout to meet the hosts that
+    it has found, and one to take its partitions.
     """
     if region.lenient or not runtime.awaits_seeds:
         return
     started, grace = monotonic(), 2 * runtime.config.request_timeout
-    end, limit = started + grace, started + FOUNDING_TIMEOUT + grace
+    end, limit = started + grace, started + BOOTSTRAP_TIMEOUT + grace
     turns = Turns()
     while not runtime.settled and not runtime.closed:
         now = monotonic()

@@ -536,11 +536,11 @@ class Runtime:
         """Have the application's next start wait for the other hosts afresh."""
         self._driver.post(lambda engine, _now: engine.abandon_restart())
 
-    def end_probation(self) -> None:
-        """Make the node take partitions, and wait until it has; see `Probation`."""
-        probation = self._engine.probation
-        if probation.weight or probation.kind is not ProcessKind.SERVING:
-            self._driver.post(lambda engine, now: engine.end_probation(now))
+    def end_standby(self) -> None:
+        """Make the node take partitions, and wait until it has; see `Standby`."""
+        standby = self._engine.standby
+        if standby.weight or standby.kind is not ProcessKind.SERVING:
+            self._driver.post(lambda engine, now: engine.end_standby(now))
             self._query_engine(lambda _engine: 0)
 
     def _query_engine(self, read: Callable[[Engine], int]) -> int:

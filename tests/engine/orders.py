@@ -35,7 +35,7 @@ from unittest.mock import patch
 
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
-from meshcache.config.timers import FOUNDING_TIMEOUT, OWNER_TIMEOUT
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT, OWNER_TIMEOUT
 from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.errors import PeerUnavailable
@@ -51,7 +51,7 @@ STOP_GAPS = 0.0, MID_HANDOVER, 0.3, 6.0
 """At once, in the handover, in the leave, and after every timer of a stop."""
 START_GAPS = (
     *(0.0, 0.5, OWNER_TIMEOUT - 0.3, OWNER_TIMEOUT + 0.3, 3.5, 6.5),
-    *(FOUNDING_TIMEOUT - 1.5, FOUNDING_TIMEOUT + 1.5),
+    *(BOOTSTRAP_TIMEOUT - 1.5, BOOTSTRAP_TIMEOUT + 1.5),
 )
 MAX_WAIT = 1.0
 MEETING_SECONDS = 0.5
@@ -190,7 +190,7 @@ class Site:
                     self.kept[host] = {k for k, word in enumerate(words) if word < COPY}
                 self.mesh.stop_host(host)
             waited = self.simulator.now - self.first_start_at + MEETING_SECONDS
-            self.has_given_up |= bool(self.kept) and waited >= FOUNDING_TIMEOUT
+            self.has_given_up |= bool(self.kept) and waited >= BOOTSTRAP_TIMEOUT
 
     def await_exit(self, *hosts: str) -> None:
         for _ in range(600):

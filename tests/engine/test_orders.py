@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from meshcache.config.timers import FOUNDING_TIMEOUT
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT
 from meshcache.engine.recovery.holders import must_wait
 from meshcache.engine.replication import follower
 from meshcache.lifecycle.shutdown import TOLD
@@ -88,7 +88,7 @@ def test_a_host_that_never_returns_is_awaited_once_and_not_by_every_cache(world)
         mesh.drain_host(host)
     await_exit(mesh)
     assert [{}] == read_at_start(mesh, "host-0", "host-1", outage_timeout=0)
-    mesh.simulator.advance(FOUNDING_TIMEOUT + 20)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 20)
     kept = call(mesh, "host-0", "aget_many", KEYS)
 
     mesh.drain_host("host-0"), mesh.drain_host("host-1")
@@ -112,7 +112,7 @@ def test_a_brief_run_on_an_emptied_host_leaves_the_wait_whole(world, is_job):
     mesh.drain_host("host-0", expects=TOLD)
     await_exit(mesh)
     mesh.lazy_hosts.clear()
-    mesh.simulator.advance(FOUNDING_TIMEOUT)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT)
 
     found = read_at_start(mesh, "host-0")
 
@@ -127,7 +127,7 @@ def test_a_job_after_a_crash_of_all_hosts_leaves_the_wait_whole(world):
     mesh.stop_host("host-0"), mesh.stop_host("host-1")
     mesh.lazy_hosts.add("host-0")
     mesh.add_worker("host-0")
-    mesh.simulator.advance(FOUNDING_TIMEOUT + 2)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 2)
     mesh.drain_host("host-0")
     await_exit(mesh)
     mesh.lazy_hosts.clear()

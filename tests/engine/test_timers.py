@@ -68,16 +68,16 @@ def test_the_constant_timers_are_in_order():
 def test_each_wait_of_a_start_or_a_stop_outlasts_what_it_waits_for():
     t, config = timers, Config()
     handover = t.REPLACEMENT_TIMEOUT + t.HANDOVER_STALL_TIMEOUT + t.SWITCH_SECONDS
-    new_host = t.START_DELAY + t.FOUNDER_HEAD_START + config.request_timeout
+    new_host = t.START_DELAY + t.FIRST_PROCESS_HEAD_START + config.request_timeout
 
-    assert t.FOUNDING_TIMEOUT + t.OWNER_TIMEOUT < t.RESTART_TIMEOUT < t.SERVER_PATIENCE
+    assert t.BOOTSTRAP_TIMEOUT + t.OWNER_TIMEOUT < t.RESTART_TIMEOUT < t.SERVER_PATIENCE
     assert t.PATIENT_TIMEOUT <= config.outage_timeout
     assert t.REBUILD_SECONDS + t.START_TIMEOUT < t.SERVER_PATIENCE
     assert t.START_TIMEOUT + config.request_timeout < forks.MAX_DELAY
     assert new_host < t.REPLACEMENT_TIMEOUT
     assert t.REPLACEMENT_TIMEOUT + t.STOP_TIMEOUT < t.SERVER_PATIENCE
     assert handover + t.CLOSE_TIMEOUT < t.STOP_TIMEOUT
-    assert t.MIN_SUSPICION_SECONDS < t.HANDOVER_STALL_TIMEOUT < t.PROBATION_SECONDS
+    assert t.MIN_SUSPICION_SECONDS < t.HANDOVER_STALL_TIMEOUT < t.STANDBY_SECONDS
 
 
 def test_the_verdict_on_a_busy_host_comes_within_the_allowance_for_a_death():

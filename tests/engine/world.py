@@ -285,11 +285,11 @@ class World:
         self.simulator._apply = self._apply
 
     def _make(self, me: Member, rng: Any) -> Engine:
-        founder = me.host not in self.places
+        is_first = me.host not in self.places
         ahead = self.simulator.clock_of(me.host, rng)
         offset = EPOCH_NS - int((ahead - self.skew.get(me.host, 0.0)) * 1e9)
         old = self._lingering.get(me.host)
-        if founder and not self._reuse_store(
+        if is_first and not self._reuse_store(
             me.host, self.simulator.now + ahead, offset
         ):
             store = rng.getrandbits(63) + 1
@@ -324,7 +324,7 @@ class World:
             offset,
             store=place.store,
             recovery=self._recovery[me.host],
-            founder=founder,
+            is_first=is_first,
             expecting=True,
             kind=kind,
             rank=rank_process(kind, is_in_server=False),

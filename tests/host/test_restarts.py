@@ -19,7 +19,7 @@ import pytest
 
 from meshcache import Cache, Node, PeerUnavailable, clock
 from meshcache.engine.cluster import joining
-from meshcache.host import founding, memory, resize, seals
+from meshcache.host import memory, preparation, resize, seals
 from meshcache.host.stores import remove_idle_stores
 from meshcache.lifecycle.servers.workers import watcher
 from meshcache.lifecycle.stores import open_host_store
@@ -97,7 +97,7 @@ def change(request, machine):
 
 
 def move_clock(monkeypatch, seconds):
-    monkeypatch.setattr(founding, "read_wall_time", lambda: time.time() + seconds)
+    monkeypatch.setattr(preparation, "read_wall_time", lambda: time.time() + seconds)
 
 
 def test_each_size_keeps_the_entries_and_no_size_changes_nothing(machine):
@@ -287,7 +287,7 @@ def test_a_store_that_was_alone_does_not_wait_for_seeds_that_refuse(
     machine, monkeypatch
 ):
     machine.populate(**LAN)
-    monkeypatch.setattr(joining, "FOUNDING_TIMEOUT", 600.0)
+    monkeypatch.setattr(joining, "BOOTSTRAP_TIMEOUT", 600.0)
     monkeypatch.setattr(joining.Joining, "_is_on_this_machine", lambda *_: False)
 
     assert machine.read(**LAN) == SESSIONS
@@ -383,7 +383,7 @@ def test_a_store_that_another_cluster_has_removed_is_reported_to_its_own(machine
 def test_a_rebuild_ends_on_time(machine, monkeypatch):
     machine.populate()
     machine.reboot()
-    monkeypatch.setattr(founding, "REBUILD_SECONDS", 0)
+    monkeypatch.setattr(preparation, "REBUILD_SECONDS", 0)
 
     machine.expect_discard("delayed the start")
 
@@ -458,7 +458,7 @@ def test_only_a_job_warns_if_its_invalidations_have_reached_no_seed(
 
 def run_until_line(call, number):
     """Fork, and kill the child at its nth new line; return whether it got that far."""
-    files, seen = {founding.__file__, seals.__file__}, set()
+    files, seen = {preparation.__file__, seals.__file__}, set()
 
     def trace(frame, _event, _argument):
         if frame.f_code.co_filename not in files:
@@ -552,7 +552,7 @@ def test_a_second_user_of_a_volume_is_warned(machine, caplog):
 
 def test_a_resize_that_waits_for_the_cpu_loses_nothing(machine, monkeypatch, until):
     machine.populate()
-    monkeypatch.setattr(founding, "_has_room", lambda *_: False)
+    monkeypatch.setattr(preparation, "_has_room", lambda *_: False)
     waits = count()  # A second passes between any two looks at the clock.
     monkeypatch.setattr(resize, "monotonic", lambda: clock.monotonic() + next(waits))
     with machine.node(max_bytes="12MB") as node:
@@ -565,7 +565,7 @@ def test_a_reload_that_has_no_time_to_resize_counts_its_losses(
     machine, monkeypatch, until
 ):
     machine.populate()
-    monkeypatch.setattr(founding, "_has_room", lambda *_: False)
+    monkeypatch.setattr(preparation, "_has_room", lambda *_: False)
     monkeypatch.setattr("meshcache.host.resize.COPY_SECONDS", -1)
     with machine.node(max_bytes="12MB") as node:
         until(lambda: node.stats()["store"]["max_bytes"] == 12_000_000)

@@ -128,7 +128,7 @@ def another(path, body="", linger=0, size=SIZE):
 def test_the_processes_of_a_host_share_one_store(path):
     with another(path, "write(opened(place), b\"c\\0k\", b'theirs')"):
         place = open_store(path, SIZE)
-        assert not place.founder
+        assert not place.is_first
         assert b"theirs" == read(place, b"c\0k")
         assert 2 == len(place.processes())
         place.leave()
@@ -163,7 +163,7 @@ def test_lingering_store_is_reused_with_its_entries(path):
     assert [] == remove_idle_stores(path.parent)
     place = open_store(path, SIZE, linger=60)
 
-    assert place.founder
+    assert place.is_first
     assert None is read(place, b"c\0k")  # Partitions start closed.
     opened(place)
     assert b"kept" == read(place, b"c\0k")
@@ -233,7 +233,7 @@ def test_forked_child_inherits_neither_handle_nor_locks(path):
     if not pid:
         try:
             ours = open_store(path, SIZE)
-            ok = not ours.founder and write(ours, b"c\0k", b"child") > Code.VERSION
+            ok = not ours.is_first and write(ours, b"c\0k", b"child") > Code.VERSION
             ours.leave()
             os._exit(0 if ok and place.store.segments[0].enter() is False else 1)
         finally:
@@ -280,7 +280,7 @@ def test_full_file_system_raises_and_a_later_open_succeeds(path, monkeypatch):
         open_store(path, SIZE)
 
     monkeypatch.undo()
-    assert open_store(path, SIZE).founder
+    assert open_store(path, SIZE).is_first
 
 
 @pytest.mark.slow
@@ -447,7 +447,7 @@ def test_startup_waits_for_a_slow_migration_but_not_for_a_paused_process(
     with another(path, body):
         if is_running:
             place = open_store(path, SIZE)
-            assert not place.founder
+            assert not place.is_first
             place.leave()
         else:
             with pytest.raises(StoreUnavailable, match="paused process"):

@@ -60,7 +60,7 @@ def test_a_write_waits_for_a_slow_lookup(make_host, write):
 
 
 def test_a_host_whose_seeds_stay_silent_warns(make_host, monkeypatch, caplog):
-    monkeypatch.setattr(joining, "FOUNDING_TIMEOUT", 1.0)
+    monkeypatch.setattr(joining, "BOOTSTRAP_TIMEOUT", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         node = make_host(seeds=f"127.0.0.1:{silent.getsockname()[1]}").start()
         wait_until(lambda: "no seed has answered" in caplog.text and node.ready)

@@ -22,8 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 @pytest.fixture
 def make_host(monkeypatch):
-    monkeypatch.setattr(joining, "PROBATION_SECONDS", 600.0)
-    monkeypatch.setattr(joining, "FOUNDING_TIMEOUT", 600.0)
+    monkeypatch.setattr(joining, "STANDBY_SECONDS", 600.0)
+    monkeypatch.setattr(joining, "BOOTSTRAP_TIMEOUT", 600.0)
     common = {"cluster": uuid4().hex, "secret": uuid4().hex, "bind": "127.0.0.1:0"}
     nodes = []
 
@@ -182,7 +182,7 @@ def test_a_worker_does_not_rely_on_a_sibling_that_is_stopping_too(reload, at_exi
     assert len(old.members()) == 4
 
 
-def test_last_owner_hands_over_to_a_host_on_probation(make_host, monkeypatch):
+def test_last_owner_hands_over_to_a_host_on_standby(make_host, monkeypatch):
     monkeypatch.setattr(shutdown, "OWNER_TIMEOUT", 30.0)
     old, values = make_host().start(), {key: key for key in range(100)}
     Cache("c", node=old).set_many(values)

@@ -8,7 +8,7 @@ from typing import Final, final, get_args
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
 from meshcache.engine.cluster.hosts import Hosts
-from meshcache.engine.cluster.joining import Joining, Probation
+from meshcache.engine.cluster.joining import Joining, Standby
 from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers, ReleaseFilter
 from meshcache.engine.cluster.ports import DataPorts
@@ -63,8 +63,8 @@ class Cluster:
         manager: this host's partitions.
         dispatch: receives the handlers of this package.
         placement: computes partition tables.
-        founder: whether this is the only process that has opened the store.
-        withheld: the weight to announce at the end of a probation.
+        is_first: whether this is the only process that has opened the store.
+        withheld: the weight to announce when its standby ends.
 
     Attributes:
         member_changed: emitted with each new record, also of this node.
@@ -81,14 +81,14 @@ class Cluster:
         dispatch: Dispatch,
         placement: Placement,
         *,
-        founder: bool,
+        is_first: bool,
         withheld: int,
     ) -> None:
         self._context = context
         self._store = manager.store
         self._ownership = manager.ownership
         # Until this node meets the others, a term shows that its host has backups.
-        has_term = not founder and bool(self._store.backups.term)
+        has_term = not is_first and bool(self._store.backups.term)
         self._set_replication(here=has_term, anywhere=has_term)
         self._releases = ReleaseFilter()
         self.member_changed: Final = Signal[[Member]]()
@@ -112,19 +112,19 @@ class Cluster:
         self.router: Final = Router(context, manager, peers, placement, self.swim)
         parts = context, manager, peers, self.router
         self.upstreams: Final = Upstreams(*parts, self.calls, liveness=self.liveness)
-        self.probation: Final = Probation(
+        self.standby: Final = Standby(
             context, self._store, self.router, withheld, self.announce
         )
-        self.joining: Final = Joining(*parts, self.swim, founder=founder)
+        self.joining: Final = Joining(*parts, self.swim, is_first=is_first)
         self.hosts: Final = Hosts(
-            *parts, joining=self.joining, probation=self.probation, founder=founder
+            *parts, joining=self.joining, standby=self.standby, is_first=is_first
         )
         self.stability: Final = Stability(
-            context, manager, peers, self.probation, self.upstreams
+            context, manager, peers, self.standby, self.upstreams
         )
         self.member_changed.connect(self.stability.record_change)
         self._tables = TableComparison(context, peers, self.router, self.calls)
-        if founder or announces_serving(context.me.node_id):  # A job needs few hosts.
+        if is_first or announces_serving(context.me.node_id):  # A job needs few hosts.
             self.router.hosts_met.connect(self.upstreams.connect_early)
         self.router.recomputed.connect(self.hosts.reconcile)
         self._register(dispatch)

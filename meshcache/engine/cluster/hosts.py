@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import version_at
-from meshcache.engine.cluster.joining import Joining, Probation
+from meshcache.engine.cluster.joining import Joining, Standby
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
@@ -61,10 +61,10 @@ class Hosts:
         router: Router,
         *,
         joining: Joining,
-        probation: Probation,
-        founder: bool,
+        standby: Standby,
+        is_first: bool,
     ) -> None:
-        self._is_founder = founder
+        self._is_first = is_first
         self._context = context
         self._manager = manager
         self._store = manager.store
@@ -78,7 +78,7 @@ class Hosts:
         self.losing: Final = Signal[[int, float]]()
         self.returning: Final = Signal[[int]]()
         self._joining = joining
-        self._probation = probation
+        self._standby = standby
         self._seen: set[int] = set()
         self._dropped: dict[int, float] = {}
         self._changing = False
@@ -126,7 +126,7 @@ class Hosts:
         context = self._context
         self.checking.emit()
         busy = self._changing or context.leaving or self._router.recomputing
-        if busy or not self._joining.is_finished() or self._probation.update():
+        if busy or not self._joining.is_finished() or self._standby.update():
             return
         hosts, known = self.weights(), self._ownership.hosts()
         if context.config.observer and not hosts and self._store.shared.is_only_host:
@@ -189,7 +189,7 @@ class Hosts:
         worker that stops may be the last one, and must hand its own host over at once.
         """
         context = self._context
-        if self._is_founder or context.now >= context.started_at + MEETING_SECONDS:
+        if self._is_first or context.now >= context.started_at + MEETING_SECONDS:
             return set()
         unsure = gone if context.me.weight else gone - {self._store.shared.host}
         return {s for s in unsure if not self._peers.list_on_host(host_id_of(s))}

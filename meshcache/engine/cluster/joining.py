@@ -7,7 +7,7 @@ nothing, and confirms no write, until one of these is true:
 - Its seeds are resolved, and each is this host, or a port of this machine that refuses
   connections. A refusal from elsewhere may come from a proxy that is still starting.
 - Its seeds all refuse, and its store was serving alone when its last process ended.
-- `FOUNDING_TIMEOUT` has passed. It then starts a cluster, and merges with any other
+- `BOOTSTRAP_TIMEOUT` has passed. It then starts a cluster, and merges with any other
   that it finds later.
 """
 
@@ -20,10 +20,10 @@ from typing import Final, final
 from meshcache.clock import NEVER
 from meshcache.config.address import parse
 from meshcache.config.timers import (
-    FOUNDER_HEAD_START,
-    FOUNDING_TIMEOUT,
-    PROBATION_SECONDS,
+    BOOTSTRAP_TIMEOUT,
+    FIRST_PROCESS_HEAD_START,
     REFUSAL_WINDOW,
+    STANDBY_SECONDS,
 )
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import Router
@@ -55,7 +55,7 @@ class Joining:
         router: Router,
         swim: Swim,
         *,
-        founder: bool,
+        is_first: bool,
     ) -> None:
         self._context = context
         self._ownership = manager.ownership
@@ -68,7 +68,7 @@ class Joining:
         self.had_all_keys: Final = 0 not in dormant
         self._peers = peers
         self._router = router
-        self._founder = founder
+        self._is_first = is_first
         self._swim = swim
         self._resolved = False
         self._dialled_at: dict[str, float] = {}
@@ -107,7 +107,7 @@ class Joining:
         context = self._context
         finished = self._ownership.opened or self._knows_cluster()
         late = context.now - context.started_at >= max(
-            context.config.request_timeout, FOUNDER_HEAD_START
+            context.config.request_timeout, FIRST_PROCESS_HEAD_START
         )
         is_overdue = late and (not finished or self.is_restarting)
         if is_overdue and not self._overdue:
@@ -124,7 +124,7 @@ class Joining:
         context.counters.seeds_unanswered = int(
             bool(context.config.seeds)
             and not self._was_answered
-            and context.now - context.started_at >= FOUNDING_TIMEOUT
+            and context.now - context.started_at >= BOOTSTRAP_TIMEOUT
             and (not self._resolved or bool(self._find_silent()))
         )
 
@@ -155,7 +155,7 @@ class Joining:
             self._met_at = min(
                 self._met_at, context.started_at if age < timeout else context.now
             )
-        if not self._founder and age < FOUNDER_HEAD_START:
+        if not self._is_first and age < FIRST_PROCESS_HEAD_START:
             return False
         silent = self._find_silent()
         if self._resolved and not silent:
@@ -168,7 +168,7 @@ class Joining:
             and (self.had_all_keys or all(map(self._is_on_this_machine, silent)))
         ):
             return age >= timeout
-        return context.count_waited(self._met_at) >= timeout or age >= FOUNDING_TIMEOUT
+        return context.count_waited(self._met_at) >= timeout or age >= BOOTSTRAP_TIMEOUT
 
 
 # --- Keep a script from holding partitions that workers can hold --------------------
@@ -176,14 +176,14 @@ class Joining:
 # A shell or a job starts a node as a side effect of using a cache, and may end without
 # a handover. Such a *script* joins with weight 0. It announces its real weight while
 # the hosts that serve are too few for the keys and their backups, and withholds it
-# again once they are enough and have room. Both wait for `PROBATION_SECONDS`, so that a
+# again once they are enough and have room. Both wait for `STANDBY_SECONDS`, so that a
 # short job or a step of a deploy moves no data, unless the cluster has no other owner.
 #
 # The nodes of a host that has withdrawn withhold their weight in the same way.
 
 
 @final
-class Probation:
+class Standby:
     """The `weight` that a node has yet to announce. Confined to the I/O thread.
 
     Attributes:
@@ -228,7 +228,7 @@ class Probation:
         context, before = self._context, self.weight
         if (is_needed := self._is_needed()) != self._was_needed:
             self._was_needed, self._since = is_needed, context.now
-        has_lasted = context.now >= self._since + PROBATION_SECONDS
+        has_lasted = context.now >= self._since + STANDBY_SECONDS
         owners = {member.host_id for member in self._router.table.members}
         if is_needed and (has_lasted or not owners or context.me.host_id in owners):
             self.end()

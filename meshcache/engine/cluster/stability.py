@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, final
 
-from meshcache.engine.cluster.joining import Probation
+from meshcache.engine.cluster.joining import Standby
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS, Upstreams
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
@@ -44,14 +44,14 @@ class Stability:
         context: Context,
         manager: PartitionManager,
         peers: Peers,
-        probation: Probation,
+        standby: Standby,
         upstreams: Upstreams,
     ) -> None:
         self._context = context
         self._manager = manager
         self._store = manager.store
         self._peers = peers
-        self._probation = probation
+        self._standby = standby
         self._upstreams = upstreams
         self._doubted_at = self._news_at = context.now
         self._hosts: Mapping[int, int] = {}
@@ -73,12 +73,12 @@ class Stability:
 
     def update(self) -> None:
         """Decide both states anew. Call this first at each heartbeat."""
-        now, probation = self._context.now, self._probation
+        now, standby = self._context.now, self._standby
         if not self._is_all_well():
             self._mark_unstable()
         elif now >= self._doubted_at + STABLE_DELAY and self._context.config.replicas:
             self._store.backups.stable_until_ms = int((now + STABLE_SECONDS) * 1000)
-        is_withheld = probation.weight or probation.kind is not ProcessKind.SERVING
+        is_withheld = standby.weight or standby.kind is not ProcessKind.SERVING
         if is_withheld or self._manager.outbox.has_pending:
             self._news_at = now
         self._beats += 1

@@ -279,7 +279,7 @@ class Withdrawal:
         table.withdraw_reason = reason
         self._suspected = WithdrawReason.NONE
         self._extend_absence()
-        self._cluster.probation.begin()
+        self._cluster.standby.begin()
         self._check_soon(0.0)
         if reason is WithdrawReason.UNREACHABLE:
             steps = self._manager.make_dormant(MAX_VERSION)
@@ -312,13 +312,13 @@ class Withdrawal:
         if is_needed or self._context.now >= table.out_until_ms / 1000:
             table.withdraw_reason = WithdrawReason.NONE
             table.out_until_ms = int(self._context.now * 1000)
-            self._cluster.probation.end()
+            self._cluster.standby.end()
 
     def _follow_siblings(self) -> None:
         """Give up this node's weight if another node has made the host withdraw."""
         context = self._context
         if self._store.backups.withdraw_reason and context.me.weight:
-            context.timers.at(context.now, lambda _now: self._cluster.probation.begin())
+            context.timers.at(context.now, lambda _now: self._cluster.standby.begin())
         elif (
             self._store.backups.withdraw_reason
             and not self._was_empty

@@ -202,7 +202,7 @@ class BroadcastCall:
         waits = self._patient or not peers or not all(peer.avoided for peer in peers)
         end = max(
             self._deadline if waits else 0.0,
-            0.0 if self._upstreams.is_cut_off(host_id) else self._until,
+            0.0 if self._upstreams.is_unreachable(host_id) else self._until,
         )
         return self._context.now + RETRY_DELAY < end and self._can_serve(host_id)
 

@@ -1,7 +1,7 @@
 """Remember which hosts had entries when this one last served, and wait for them.
 
 A host that starts while no other serves reports a key as absent only once those
-*holders* are back, or have said that they keep nothing, or `FOUNDING_TIMEOUT` has
+*holders* are back, or have said that they keep nothing, or `BOOTSTRAP_TIMEOUT` has
 passed. `must_wait` is that rule, and `Holders` keeps its facts in the store.
 
 The holders are the hosts that were listed until the stop, or were still handing over.
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final, final
 
-from meshcache.config.timers import FOUNDING_TIMEOUT, OWNER_TIMEOUT, RESTART_TIMEOUT
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT, OWNER_TIMEOUT, RESTART_TIMEOUT
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
@@ -50,7 +50,7 @@ def must_wait(
         waited: the seconds since its start.
     """
     replies = standings.values()
-    if waited >= FOUNDING_TIMEOUT or any(each.serves for each in replies):
+    if waited >= BOOTSTRAP_TIMEOUT or any(each.serves for each in replies):
         return False
     if emptied_for is not None:  # A host that is still waiting gives no age.
         return not any(each.running_ms > 1000 * emptied_for for each in replies)

@@ -20,7 +20,7 @@ from enum import Enum
 from math import ceil
 from typing import Final, final
 
-from meshcache.config.timers import FOUNDING_TIMEOUT, GIVE_UP_SECONDS
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT, GIVE_UP_SECONDS
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
@@ -166,7 +166,7 @@ class RestartCheck:
                 context.now - stopped_at,
                 misses_host=self._outbox.find_latest_loss() > stopped_at,
             )
-            limit = FOUNDING_TIMEOUT
+            limit = BOOTSTRAP_TIMEOUT
         is_early = context.count_waited(context.started_at) < limit
         if (verdict is Verdict.WAIT and is_early) or (
             verdict is Verdict.KEEP and self.holders.are_awaited(standings or {})

@@ -215,7 +215,7 @@ class Terms:
         """
         return (
             any(replies.values())
-            or self._upstreams.is_cut_off(host_id_of(store))
+            or self._upstreams.is_unreachable(host_id_of(store))
             or any(Writer.ACCUSING in writer for _, writer in self._waiting[store])
         )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
+from meshcache.engine.cluster.joining import BOOTSTRAP_TIMEOUT
 from meshcache.engine.cluster.upstreams import SILENCE_SECONDS
 from meshcache.hashing import PARTITIONS
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, stats
@@ -26,7 +26,7 @@ def test_only_a_refusal_by_this_machine_starts_a_cluster_early(world, seed, held
     mesh = world()
     start_with_refusing_seed(mesh, seed)
 
-    mesh.simulator.advance(FOUNDING_TIMEOUT - 1)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT - 1)
 
     assert held == mesh.held("host-0")
 
@@ -34,7 +34,7 @@ def test_only_a_refusal_by_this_machine_starts_a_cluster_early(world, seed, held
 def test_a_write_waits_for_seeds_that_refuse(world):
     mesh = world()
     start_with_refusing_seed(mesh, "10.1.2.3:7946")
-    mesh.simulator.advance(FOUNDING_TIMEOUT - 4)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT - 4)
 
     assert call(mesh, 0, "aadd", "lock", 1, mode="raise")
 
@@ -42,7 +42,7 @@ def test_a_write_waits_for_seeds_that_refuse(world):
 def test_unanswered_seeds_are_reported_until_another_host_appears(world):
     mesh = world()
     start_with_refusing_seed(mesh, "10.1.2.3:7946")
-    mesh.simulator.advance(FOUNDING_TIMEOUT + 2)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 2)
     assert PARTITIONS == mesh.held("host-0")
     assert 1 == stats(mesh, 0)["seeds_unanswered"]
 

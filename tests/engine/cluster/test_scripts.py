@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.engine.cluster.joining import PROBATION_SECONDS
+from meshcache.engine.cluster.joining import STANDBY_SECONDS
 from meshcache.engine.engine import Engine
 from tests.engine.calls import KEYS, OLD, call, settle
 from tests.engine.world import MAX_BYTES
@@ -22,7 +22,7 @@ def start(world, workers, scripts, **settings):
 
 
 def list_owners(mesh):
-    mesh.simulator.advance(PROBATION_SECONDS + 3)
+    mesh.simulator.advance(STANDBY_SECONDS + 3)
     settle(mesh)
     return sorted(host for host in mesh.places if mesh.held(host))
 

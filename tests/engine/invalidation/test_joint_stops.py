@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.config.timers import FOUNDING_TIMEOUT
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT
 from tests.engine.calls import KEYS, OLD, bind, call, start
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ def test_the_first_host_to_return_misses_no_key_of_the_others(world, replicas):
 def test_a_host_that_returns_alone_serves_its_share_in_the_end(world):
     mesh = stop_together(world, 0)
     mesh.add_worker("host-0")
-    mesh.simulator.advance(FOUNDING_TIMEOUT + 1)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 1)
 
     assert 0 < len(call(mesh, "host-0", "aget_many", KEYS)) < len(KEYS)
 
@@ -48,10 +48,10 @@ def test_short_processes_add_up_their_waits_for_the_others(world):
     mesh = stop_together(world, 0)
     for _ in range(3):
         mesh.add_worker("host-0")
-        mesh.simulator.advance(FOUNDING_TIMEOUT / 3)
+        mesh.simulator.advance(BOOTSTRAP_TIMEOUT / 3)
         mesh.stop_host("host-0")
     mesh.add_worker("host-0")
-    mesh.simulator.advance(FOUNDING_TIMEOUT / 3)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT / 3)
 
     assert not mesh.places["host-0"].store.shared.is_restarting
     assert call(mesh, "host-0", "aget_many", KEYS)

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from meshcache.codec.keys import full_key
-from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT, PROBATION_SECONDS
+from meshcache.engine.cluster.joining import BOOTSTRAP_TIMEOUT, STANDBY_SECONDS
 from meshcache.engine.invalidation.replay import Replayer
 from meshcache.engine.ops import Done, HandOverOutbox
 from meshcache.engine.replication.backup_sender import BackupSender
@@ -321,7 +321,7 @@ def test_hosts_that_have_written_every_partition_for_long_merge_key_by_key(world
 def test_a_node_with_unresolved_seeds_confirms_nothing(world, weight):
     mesh = fill(world(), 1, 1)
     (seat,) = mesh.simulator.start(seeds=(), weight=weight)
-    mesh.simulator.advance(2.0 if weight else 2 * FOUNDING_TIMEOUT)
+    mesh.simulator.advance(2.0 if weight else 2 * BOOTSTRAP_TIMEOUT)
 
     for write in ("aadd", "lock", 1), ("adelete", 1), INVALIDATIONS["tag"], ("aclear",):
         with pytest.raises(PeerUnavailable):
@@ -344,8 +344,8 @@ def test_a_node_with_unresolved_seeds_confirms_nothing(world, weight):
         ([], True, 0.0),
         (["sim://0/control"], True, 0.0),
         (["sim://refuses/control"], True, 1.0),
-        (["sim://silent/control"], True, FOUNDING_TIMEOUT),
-        ([], False, FOUNDING_TIMEOUT),
+        (["sim://silent/control"], True, BOOTSTRAP_TIMEOUT),
+        ([], False, BOOTSTRAP_TIMEOUT),
     ],
 )
 def test_the_first_host_starts_a_cluster(world, seeds, resolved, seconds):
@@ -370,7 +370,7 @@ def test_a_lazily_started_host_takes_partitions_only_once_it_has_lasted(world):
     assert mesh.simulator.now < 1.0  # The first host does not wait.
     mesh.start(1, 2)
     call(mesh, 1, "aclear", mode="raise")
-    mesh.simulator.advance(PROBATION_SECONDS - 1.0)
+    mesh.simulator.advance(STANDBY_SECONDS - 1.0)
     assert mesh.held("host-0") == PARTITIONS
     assert count_old(mesh, 0) == 0
 

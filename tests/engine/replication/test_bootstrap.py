@@ -1,4 +1,4 @@
-"""Hosts that start together each found a cluster, and then meet."""
+"""Hosts that start together each bootstrap a cluster, and then meet."""
 
 from __future__ import annotations
 
