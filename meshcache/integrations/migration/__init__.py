@@ -17,7 +17,7 @@ only one cache copies up to 20,000 such keys when both answer again.
 
 The commands find out which cache is complete in these ways:
 
-- A sync leaves 1,000 small `witnesses` all over the cluster. If one is missing, so is a
+- A sync leaves 1,000 small `canaries` all over the cluster. If one is missing, so is a
   host's share. After a sync by release 0.7, only a total loss is certain to show.
 - The hosts count evictions. While Redis has had every write, the sync refuses to delete
   evicted entries there.

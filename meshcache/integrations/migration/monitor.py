@@ -29,11 +29,11 @@ from meshcache.exporters.series import MIGRATIONS
 from meshcache.forks import watch_forks
 from meshcache.integrations import stage_marks as marks
 from meshcache.integrations.migration import stages
+from meshcache.integrations.migration.canaries import Canaries
 from meshcache.integrations.migration.figures import Counts, Figures, list_points
 from meshcache.integrations.migration.ledger import Ledger, Process, Reply
 from meshcache.integrations.migration.sides import MeshSide
 from meshcache.integrations.migration.stages import MESH, Stage, State, describe_error
-from meshcache.integrations.migration.witnesses import Witnesses
 from meshcache.logs import Logger
 from meshcache.operations.region import Region
 from meshcache.runtime.runtime import Runtime
@@ -62,7 +62,7 @@ class Monitor:
     def __init__(self, name: str, stage: Stage, ledger: Ledger, mesh: MeshSide) -> None:
         self.name, self.stage, self.ledger = name, stage, ledger
         marks.migrating.update([name, f"{name} (migration)", f"{name} (shadow)"])
-        self._mesh, self.witnesses = mesh, Witnesses(mesh, ledger.make_key())
+        self._mesh, self.canaries = mesh, Canaries(mesh, ledger.make_key())
         self._unanswered: WeakKeyDictionary[Cache, int] = WeakKeyDictionary()
         self.after_fork_in_child()
         watch_forks(self)
@@ -235,16 +235,16 @@ class Monitor:
 
     def review_state(self, state: State, gap: float) -> State:
         """Return *state*, or record and return that Redis may have missed writes."""
-        is_first, witnesses = self.stage is Stage.MESH_FIRST, self.witnesses
+        is_first, canaries = self.stage is Stage.MESH_FIRST, self.canaries
         has_arrived = state is State.SYNCED_TO_REDIS
         is_late = has_arrived and is_first and gap > stages.MAX_GAP_SECONDS
-        if state is State.UNKNOWN and is_first and not witnesses.show_loss():
+        if state is State.UNKNOWN and is_first and not canaries.show_loss():
             cause = "Redis has lost the migration's records"
         elif not has_arrived and not (is_first and state is State.SYNCED_TO_MESH):
             return state
         elif self._attempt(lambda: marks.read_mark(*self.locate(), marks.ALONE)):
             cause = "a process has run on meshcache alone"
-        elif is_late and self._attempt(witnesses.show_loss) is not False:
+        elif is_late and self._attempt(canaries.show_loss) is not False:
             # One may have run alone meanwhile, and its mark be lost too.
             cause = f"no process was in a stage for {gap:,.0f} s"
         else:

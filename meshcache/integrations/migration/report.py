@@ -266,7 +266,7 @@ class _Report:
         """Yield what keeps the cache of the next step from answering."""
         state, cause = mirror.monitor.ledger.read_state()
         is_leaving, write = self._next == _STEPS[-1], self._write
-        is_lost = mirror.monitor.witnesses.show_loss()
+        is_lost = mirror.monitor.canaries.show_loss()
         if unfinished := mirror.mutexes.count_expired():
             write(
                 f"  {count_things(unfinished, 'write')} may have reached only one "

@@ -123,14 +123,14 @@ def _sync(target: Target, write: Print, *, check: bool, force: bool) -> None:
     if (problems := [*list_site_problems(mirror, processes)]) and not force:
         raise Refused(problems[0])
     protect_redis = partial(check_for_loss, mirror, is_accepted=force)
-    if monitor.witnesses.show_loss():
+    if monitor.canaries.show_loss():
         protect_redis()
     write(f"{target.label}: copying from {first} to {second}")
     began, evictions = monitor.ledger.read_time(), count_evictions(mirror)
     mirror.mesh.reopen(SUFFIX).cache.clear()
     mirror.mutexes.count_expired(remove=True)
     write_mark(*monitor.locate(), ALONE)
-    monitor.witnesses.begin_sync()
+    monitor.canaries.begin_sync()
     comparison = Comparison(mirror, scope, Progress(write), protect_redis)
     compare(target, comparison, write)
     if monitor.ledger.read_number(Stage.SHADOW) > began and not force:
@@ -143,7 +143,7 @@ def _sync(target: Target, write: Print, *, check: bool, force: bool) -> None:
             f"{second} has already lost some of the keys, so it is probably too "
             "small; meshcache_report gives their size. Pass --force to accept misses"
         )
-    monitor.witnesses.end_sync()
+    monitor.canaries.end_sync()
     monitor.ledger.record_sync(stages.AFTER_SYNC[monitor.stage], evictions)
 
 
@@ -156,7 +156,7 @@ def check_for_loss(mirror: Mirror, *, is_accepted: bool = False) -> None:
         return
     state, cause = mirror.monitor.ledger.read_state()
     is_complete = state in stages.AFTER_SYNC.values()
-    if mirror.monitor.witnesses.show_loss():
+    if mirror.monitor.canaries.show_loss():
         loss = "meshcache has lost entries since the last sync, or is not the site's"
     elif is_complete and MESH in list_evicting(mirror):
         loss = "meshcache has evicted entries since the last sync"

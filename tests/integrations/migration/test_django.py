@@ -36,9 +36,9 @@ import meshcache
 from meshcache.exporters.prometheus import MeshCacheCollector
 from meshcache.integrations.django_checks import check_migrating_aliases
 from meshcache.integrations.migration import django_backend, mirror, monitor, sides
+from meshcache.integrations.migration.canaries import Canaries
 from meshcache.integrations.migration.mirror import Mirror
 from meshcache.integrations.migration.sides import MeshSide, RedisSide
-from meshcache.integrations.migration.witnesses import Witnesses
 from tests.conftest import wait_until
 from tests.integrations.test_differential import make_django_operation, run_operation
 
@@ -722,7 +722,7 @@ def test_an_interrupted_sync_can_be_repeated(site, stage, monkeypatch, pair):
     with pytest.MonkeyPatch.context() as patch:
         side = type(cache._pair.second)
         writes = iter([side.write, fail])
-        patch.setattr(Witnesses, "begin_sync", lambda _: None)
+        patch.setattr(Canaries, "begin_sync", lambda _: None)
         patch.setattr(side, "write", lambda *args: next(writes)(*args))  # noqa: PLW0108
         assert "Run it again" in manage("sync", "--force", fails=True)
 
@@ -871,7 +871,7 @@ def arrived(site):
 
 def lose_entries(cache, share):
     """Remove a range of hashes from meshcache, as the loss of a host does."""
-    for side in cache._pair.mesh, cache._pair.monitor.witnesses._side:
+    for side in cache._pair.mesh, cache._pair.monitor.canaries._side:
         locate = partial(side.cache.region.locate_key, None)
         keys = [key for page in side.scan("*") for key in page]
         side.delete([key for key in keys if locate(key)[1] < share * 2**64])
@@ -932,7 +932,7 @@ def test_a_loss_needs_a_choice_if_redis_has_missed_writes(
 def test_a_loss_during_the_sync_stops_it(site, arrived, monkeypatch):
     site.run_alone()
     site.deploy("mesh-first")
-    monkeypatch.setattr(Witnesses, "begin_sync", lambda _: lose_entries(arrived, 1))
+    monkeypatch.setattr(Canaries, "begin_sync", lambda _: lose_entries(arrived, 1))
 
     assert "meshcache has lost entries" in manage("sync", fails=True)
     assert SESSIONS == site.open("redis").get_many(SESSIONS)
@@ -950,10 +950,10 @@ def test_redis_keeps_what_meshcache_has_evicted(site, make_node):
     assert pages == site.open("redis").get_many(pages)
 
 
-def test_the_sync_of_release_0_7_needs_no_witnesses(site, arrived):
-    witnesses = arrived._pair.monitor.witnesses
-    witnesses._side.cache.clear()
-    witnesses._side.cache.set(arrived._pair.monitor.ledger.make_key(), True, None)
+def test_the_sync_of_release_0_7_needs_no_canaries(site, arrived):
+    canaries = arrived._pair.monitor.canaries
+    canaries._side.cache.clear()
+    canaries._side.cache.set(arrived._pair.monitor.ledger.make_key(), True, None)
 
     manage("report")
     manage("sync")
