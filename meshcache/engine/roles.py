@@ -63,9 +63,9 @@ class HeldRole:
     @property
     def is_vacant(self) -> bool:
         """Whether this node could take the role now."""
-        return not (self.is_held or self._context.leaving or self._read_rival())
+        return not (self.is_held or self._context.leaving or self._read_other_holder())
 
-    def _read_rival(self) -> int:
+    def _read_other_holder(self) -> int:
         """Return the other node whose term is running, or 0."""
         holder, until = self._shared.read_role(self._role)
         grace = MAX_BUSY_SECONDS if until and self._context.is_overloaded else 0.0
@@ -74,7 +74,7 @@ class HeldRole:
 
     def find_holder(self) -> Peer | None:
         """Return the sibling that has the role."""
-        rival = self._read_rival()
+        rival = self._read_other_holder()
         siblings = self._peers.list_on_host(self._context.me.host_id)
         return next((p for p in siblings if _shorten(p.member.node_id) == rival), None)
 
@@ -102,7 +102,7 @@ class HeldRole:
 
     def release(self) -> None:
         """Record that the job is done, unless a sibling is doing it."""
-        if self._shared.read_role(self._role)[0] and not self._read_rival():
+        if self._shared.read_role(self._role)[0] and not self._read_other_holder():
             self._shared.write_role(self._role, 0, 0.0)
 
     def _expire(self, member: Member) -> None:

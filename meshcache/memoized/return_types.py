@@ -101,7 +101,7 @@ class AnnotatedTypes:
                 name += f"#{distinguish_class(cls, name).hex()[:32]}"
             known[cls] = _make_converter(cls, name)
         converter = known[cls]
-        is_ambiguous = converter and "#" in converter.name and _has_namesake(cls)
+        is_ambiguous = converter and "#" in converter.name and _has_duplicate_name(cls)
         return None if is_ambiguous else converter
 
     def find_by_name(self, name: object) -> Converter | None:
@@ -133,7 +133,7 @@ class AnnotatedTypes:
         return any(self._classes.get(get_class_name(base)) is base for base in bases)
 
 
-def _has_namesake(cls: type[Any]) -> bool:
+def _has_duplicate_name(cls: type[Any]) -> bool:
     """Return whether a factory has made a second class with the name of *cls*."""
     name = cls.__qualname__
     siblings: list[type] = type.__subclasses__(cls.__bases__[0])

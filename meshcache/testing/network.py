@@ -482,7 +482,7 @@ class MemoryNetwork:
             (p, address) for address in addresses for p in self._lines.get(address, ())
         ]
 
-    def _is_severed(self, line: _Line) -> bool:
+    def _is_disconnected(self, line: _Line) -> bool:
         """Return whether a connection's ends cannot reach each other."""
         owner, address = line
         if address in self._dark:
@@ -498,7 +498,7 @@ class MemoryNetwork:
         for line in self._close_idle(lines, now):
             owner, address = line
             way = Way(owner, self._lives[owner])
-            if not self._is_severed(line):
+            if not self._is_disconnected(line):
                 silent = self._severed_at.pop(line, None) is not None
                 if silent and not self._lines[address][owner]:
                     at = now + REMADE_WITHIN * self._rng.random()

@@ -252,7 +252,7 @@ class Ownership:
         sent = both(states.backups, ledger.find_sent_by(senders))
         return without(without(sent, ledger.find_stranded()), ledger.find_orphaned())
 
-    def list_unfed(self) -> list[int]:
+    def list_without_sender(self) -> list[int]:
         """Return the partitions that have entries here, but no host to update them."""
         leaving = States(self._store.shared.read_floors()).leaving
         return members(leaving) + members(self._ledger.find_orphaned())
