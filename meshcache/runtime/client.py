@@ -13,7 +13,7 @@ from typing import Any, Literal, Protocol
 
 from meshcache import clock, native
 from meshcache.config import Config
-from meshcache.engine.cluster.peers import MIN_CLOCK_RATE
+from meshcache.engine.cluster.clocks import MIN_CLOCK_RATE
 from meshcache.engine.engine import Engine
 from meshcache.results import ExecutedWrite, ReadResult, Tier
 from meshcache.runtime.detached import DetachedWrites

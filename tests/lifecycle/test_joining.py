@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from meshcache import Cache, Node, PeerUnavailable, State
-from meshcache.engine.cluster import joining
+from meshcache.engine.cluster import joining, standby
 from meshcache.lifecycle import shutdown
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 @pytest.fixture
 def make_host(monkeypatch):
-    monkeypatch.setattr(joining, "STANDBY_SECONDS", 600.0)
+    monkeypatch.setattr(standby, "STANDBY_SECONDS", 600.0)
     monkeypatch.setattr(joining, "BOOTSTRAP_TIMEOUT", 600.0)
     common = {"cluster": uuid4().hex, "secret": uuid4().hex, "bind": "127.0.0.1:0"}
     nodes = []

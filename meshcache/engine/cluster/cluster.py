@@ -6,15 +6,18 @@ from functools import partial
 from typing import Final, final, get_args
 
 from meshcache.engine import ops
+from meshcache.engine.cluster.backup_finder import BackupFinder
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
 from meshcache.engine.cluster.hosts import Hosts
-from meshcache.engine.cluster.joining import Joining, Standby
+from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.cluster.liveness import Liveness
-from meshcache.engine.cluster.peers import Peer, Peers, ReleaseFilter
+from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.cluster.ports import DataPorts
+from meshcache.engine.cluster.releases import ReleaseFilter
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.cluster.silences import Silences
 from meshcache.engine.cluster.stability import Stability
+from meshcache.engine.cluster.standby import Standby
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch, Signal
@@ -123,6 +126,7 @@ class Cluster:
             context, manager, peers, self.standby, self.upstreams
         )
         self.member_changed.connect(self.stability.record_change)
+        self._finder = BackupFinder(*parts)
         self._tables = TableComparison(context, peers, self.router, self.calls)
         if is_first or announces_serving(context.me.node_id):  # A job needs few hosts.
             self.router.hosts_met.connect(self.upstreams.connect_early)
@@ -143,8 +147,8 @@ class Cluster:
         dispatch.on_operation(ops.CheckUpstream, self._check_upstream)
         dispatch.on_operation(ops.ProbeHost, self.silences.probe)
         dispatch.on_operation(ops.SelectLoader, self.upstreams.select_loader)
-        dispatch.on_operation(ops.FindBackups, self.upstreams.find_backups)
-        dispatch.on_operation(ops.GuessBackups, self.upstreams.guess_backups)
+        dispatch.on_operation(ops.FindBackups, self._finder.find_backups)
+        dispatch.on_operation(ops.GuessBackups, self._finder.guess_backups)
 
     def announce(self, weight: int) -> None:
         """Gossip a new weight for this node."""

@@ -12,9 +12,10 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import version_at
-from meshcache.engine.cluster.joining import Joining, Standby
+from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import Router
+from meshcache.engine.cluster.standby import Standby
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged

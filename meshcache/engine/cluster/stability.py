@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, final
 
-from meshcache.engine.cluster.joining import Standby
 from meshcache.engine.cluster.peers import Peers
+from meshcache.engine.cluster.standby import Standby
 from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS, Upstreams
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.partitions.manager import PartitionManager

@@ -282,7 +282,7 @@ class Ownership:
 # --- The hosts that have just joined, or are shutting down --------------------------
 #
 # Either moves backups. A caller that has no backup note must allow for that: see
-# `Upstreams.guess_backups`.
+# `BackupFinder.guess_backups`.
 
 NEWCOMER_SECONDS: Final = 30.0
 """Longer than it takes to declare a host dead."""

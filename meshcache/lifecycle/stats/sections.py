@@ -7,7 +7,7 @@ from operator import getitem
 from typing import Any, Final
 
 from meshcache.counters import Counters
-from meshcache.engine.context import EngineCounters
+from meshcache.engine.counters import EngineCounters
 from meshcache.lifecycle.events import EventCounters
 from meshcache.lifecycle.gateways import ClientCounters
 from meshcache.membership.core import MembershipCounters

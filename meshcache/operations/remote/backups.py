@@ -22,7 +22,8 @@ from meshcache.config.timers import (
     find_first_wait,
 )
 from meshcache.engine import ops
-from meshcache.engine.cluster.peers import PATIENCE_SHARE, record_time, translate_time
+from meshcache.engine.cluster.clocks import record_time, translate_time
+from meshcache.engine.cluster.peers import PATIENCE_SHARE
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import State, host_id_of

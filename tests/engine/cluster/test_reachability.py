@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.engine.cluster.joining import BOOTSTRAP_TIMEOUT
-from meshcache.engine.cluster.upstreams import SILENCE_SECONDS
+from meshcache.engine.cluster.reachability import SILENCE_SECONDS
 from meshcache.hashing import PARTITIONS
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, stats
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.engine.cluster.joining import STANDBY_SECONDS
+from meshcache.config.timers import STANDBY_SECONDS
 from meshcache.engine.engine import Engine
 from tests.engine.calls import KEYS, OLD, call, settle
 from tests.engine.world import MAX_BYTES

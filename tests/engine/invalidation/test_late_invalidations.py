@@ -10,7 +10,7 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
-from meshcache.engine.invalidation.broadcast import apply_record
+from meshcache.engine.invalidation.incoming import apply_record
 from meshcache.engine.invalidation.replay import Replayer
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.errors import PeerUnavailable

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from meshcache.codec.keys import full_key
-from meshcache.engine.cluster.joining import BOOTSTRAP_TIMEOUT, STANDBY_SECONDS
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT, STANDBY_SECONDS
 from meshcache.engine.invalidation.replay import Replayer
 from meshcache.engine.ops import Done, HandOverOutbox
 from meshcache.engine.replication.backup_sender import BackupSender

@@ -8,8 +8,8 @@ import pytest
 
 from meshcache.codec.envelope import Envelope
 from meshcache.engine.invalidation.backlog import BATCH_RECORDS, Backlogs, take_batch
-from meshcache.engine.invalidation.broadcast import (
-    BroadcastCall,
+from meshcache.engine.invalidation.broadcast import BroadcastCall
+from meshcache.engine.invalidation.incoming import (
     _acknowledge,
     _apply_backlog,
     _backdate,

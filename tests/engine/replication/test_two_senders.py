@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshcache import Config
-from meshcache.engine.context import EngineCounters
+from meshcache.engine.counters import EngineCounters
 from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.merging import Merge, ReleasedPartitions
 from meshcache.model import host_id_of

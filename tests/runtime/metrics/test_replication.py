@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshcache.engine.context import EngineCounters
+from meshcache.engine.counters import EngineCounters
 from meshcache.runtime.metrics.replication import describe_progress, read_progress
 
 
