@@ -81,7 +81,7 @@ class WithdrawReason(IntEnum):
 
 
 class Rejoin(IntFlag):
-    """The death and the return of a host; see `engine.replication.returns`."""
+    """The death and the return of a host; see `engine.cluster.fences`."""
 
     AT_FAULT = 1
     """It has failed, and not this host: it has restarted, or a third one was heard."""

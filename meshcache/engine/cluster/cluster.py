@@ -8,6 +8,7 @@ from typing import Final, final, get_args
 from meshcache.engine import ops
 from meshcache.engine.cluster.backup_finder import BackupFinder
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
+from meshcache.engine.cluster.fences import Fences
 from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.cluster.liveness import Liveness
@@ -114,7 +115,10 @@ class Cluster:
         self.liveness.found_silent.connect(self._on_silence)
         self.router: Final = Router(context, manager, peers, placement, self.swim)
         parts = context, manager, peers, self.router
-        self.upstreams: Final = Upstreams(*parts, self.calls, liveness=self.liveness)
+        self.fences: Final = Fences(context, manager, peers, self.calls)
+        self.upstreams: Final = Upstreams(
+            *parts, self.calls, liveness=self.liveness, fences=self.fences
+        )
         self.standby: Final = Standby(
             context, self._store, self.router, withheld, self.announce
         )
@@ -123,7 +127,7 @@ class Cluster:
             *parts, joining=self.joining, standby=self.standby, is_first=is_first
         )
         self.stability: Final = Stability(
-            context, manager, peers, self.standby, self.upstreams
+            context, manager, peers, self.standby, self.fences
         )
         self.member_changed.connect(self.stability.record_change)
         self._finder = BackupFinder(*parts)

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, final
 
+from meshcache.engine.cluster.fences import MAX_UNFENCED_SECONDS, Fences
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.standby import Standby
-from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS, Upstreams
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.model import Member, ProcessKind, State
@@ -45,14 +45,14 @@ class Stability:
         manager: PartitionManager,
         peers: Peers,
         standby: Standby,
-        upstreams: Upstreams,
+        fences: Fences,
     ) -> None:
         self._context = context
         self._manager = manager
         self._store = manager.store
         self._peers = peers
         self._standby = standby
-        self._upstreams = upstreams
+        self._fences = fences
         self._doubted_at = self._news_at = context.now
         self._hosts: Mapping[int, int] = {}
         self._beats = 0
@@ -93,7 +93,7 @@ class Stability:
             before == self._hosts
             and {context.me.store, *(m.store for m in members)} >= before.keys()
             and all(m.state is State.ALIVE and m.backs_up_loads for m in members)
-            and not any(map(self._upstreams.is_unfenced, members))
+            and not any(map(self._fences.is_unfenced, members))
             and shared.is_opened
             and not (shared.is_handing_over or shared.is_restarting)
             and not any(self._manager.ownership.review())

@@ -18,7 +18,6 @@ from typing import Final, final
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
-from meshcache.engine.cluster.upstreams import MAX_UNFENCED_SECONDS
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import PARTITIONS
@@ -71,7 +70,7 @@ class Backlogs:
         self._outbox = manager.outbox
         self._peers = cluster.peers
         self._router = cluster.router
-        self._upstreams = cluster.upstreams
+        self._fences = cluster.fences
         self._invalidator = manager.recovery.invalidator
         self._calls = cluster.calls
         self._progressed = progressed
@@ -84,11 +83,8 @@ class Backlogs:
             del self._created_at[store]
         for cursor in cursors:
             peers = self._peers.list_usable(host_id_of(cursor.store))
-            # Once it is told that it was replaced, it serves nothing. That wait is
-            # limited, or two unfenced hosts could each wait for the other's backlog.
-            is_late = self._context.now >= cursor.met_at + MAX_UNFENCED_SECONDS
-            is_due = peers and (
-                is_late or not self._upstreams.is_unfenced(peers[0].member)
+            is_due = peers and self._fences.may_send_backlog(
+                peers[0].member, cursor.met_at
             )
             if is_due and cursor.store not in self._sending:
                 self._sending.add(cursor.store)

@@ -6,13 +6,13 @@ from itertools import groupby
 from typing import TypeAlias
 
 from meshcache.clock import MAX_VERSION
+from meshcache.engine.cluster.fences import record_backlog_end
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import list_leavers
 from meshcache.hashing import PARTITIONS
 from meshcache.model import store_of
-from meshcache.store.backups import Rejoin
 from meshcache.store.recovery.invalidator import advance_clock
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import LOOKBACK
@@ -137,10 +137,7 @@ def _apply_backlog(
         # Other hosts may have cached the stale values after their own invalidation.
         store.invalidate_near(range(PARTITIONS))
     if message.delivery is Delivery.BACKLOG_END:
-        # An unfenced host may have listed this one only now, so their reunion begins.
-        row = store.backups.find_row(message.store)
-        is_unfenced = row is not None and row.rejoin & Rejoin.NOT_FENCED
-        yield from outbox.mark_synced(message.store, context.now if is_unfenced else 0)
+        yield from record_backlog_end(manager, message.store, context.now)
 
 
 def _backdate(

@@ -3,8 +3,8 @@
 It may not know that it was replaced, so the other hosts tell it, and name their side.
 If that is larger than its own, or it was only paused, its partitions become dormant, as
 after a restart, and theirs go on serving. This needs backups, from which a partition
-can be merged if one of those hosts dies meanwhile. Until it has been told, no caller of
-theirs is connected to it (`upstreams`), and none of them is its witness.
+can be merged if one of those hosts dies meanwhile. Until it has been told, they do not
+trust it (`engine.cluster.fences`).
 
 It accepts that news only from a host that it has listed again, for which its own
 connections must work. That can be seconds later, so the others keep telling it.
@@ -17,6 +17,7 @@ from typing import Final, final
 
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.fences import FenceState, begin_return, end_return
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -70,8 +71,7 @@ class Returns:
             is_confirmed = not manager.store.backups.unconfirmed_loss
             has_others = is_confirmed and row.rejoin & Rejoin.AT_FAULT
             side = self._list_side() if has_others else {me}
-            fault = Rejoin.AT_FAULT if len(side) > 1 else 0
-            row.rejoin = Rejoin.NOT_FENCED | fault
+            begin_return(row, is_at_fault=len(side) > 1)
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )
@@ -91,9 +91,10 @@ class Returns:
                 return
             is_late = context.now >= until
             if isinstance(answer, Acknowledged) or (
-                is_late and not self._cluster.upstreams.awaits_fence(row)
+                is_late
+                and self._cluster.fences.read_state(row) is not FenceState.RETURNING
             ):
-                row.rejoin &= ~Rejoin.NOT_FENCED
+                end_return(row)
             else:
                 delay = LATE_RETRY_DELAY if is_late else RETRY_DELAY
                 retry = partial(self._tell, store, request, until)
@@ -128,7 +129,7 @@ class Returns:
         # So they are forgotten first.
         manager.forget_backups_on(message.store, message.version)
         others = self._list_side() - {context.me.store, *message.side}
-        others -= self._cluster.upstreams.list_new_hosts()  # They took no side.
+        others -= self._cluster.fences.list_new_hosts()  # They took no side.
         own_side = 1 + sum(bool(peers.list_usable(host_id_of(s))) for s in others)
         was_paused = context.now >= manager.store.shared.trusted_until
         if message.store not in manager.ownership.hosts():

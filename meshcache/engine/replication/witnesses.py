@@ -197,20 +197,17 @@ class Witnesses:
         if has_returned and self._ownership.review().misplaced:
             return []  # It still serves the partitions that it has taken from them.
         # A host that has just joined may not know that this one was replaced.
-        others = others - self._cluster.upstreams.list_new_hosts() or others
+        others = others - self._cluster.fences.list_new_hosts() or others
         # A fixed order keeps the number of connections low.
         ordered = sorted(others, key=lambda store: store ^ me)
         turns = zip_longest(*(peers.list_usable(host_id_of(s)) for s in ordered))
         return [*islice(filter(None, chain.from_iterable(turns)), MAX_ASKED)]
 
     def _serve(self, route: Route, request: AskWitness) -> None:
-        row = self._store.backups.find_row(request.store)
         nodes = self._cluster.peers.list_on_host(host_id_of(request.store))
         is_alive = any(node.member.state is State.ALIVE for node in nodes)
-        is_unfenced = any(self._cluster.upstreams.is_unfenced(n.member) for n in nodes)
-        is_replaced = is_unfenced or (row is not None and row.is_dead)
         agrees = request.hosts in {0, digest_stores(self._ownership.hosts())}
-        if is_alive and agrees and not is_replaced:
+        if is_alive and agrees and self._cluster.fences.may_witness(request.store):
             self._context.reply(route, Acknowledged(request.rid))
         else:
             self._context.reply(route, Refused(request.rid, Reason.TIMED_OUT))
