@@ -3,7 +3,7 @@
 import pytest
 
 from meshcache.engine.replication.backup_host import BackupHost
-from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.engine.replication.backup_plan import BackupPlan
 from meshcache.engine.roles import TERM_SECONDS, HeldRole
 from meshcache.store.backups import BackupState
 from meshcache.store.shared import Role
@@ -108,18 +108,18 @@ def test_a_join_ends_although_a_replaced_sender_adopts_its_backups(world, monkey
     mesh = world(replicas=1)
     mesh.start(1, hosts=1)
     mesh.do(0, mesh.write, b"c\0key", b"value")
-    adopt, stalled = BackupSender._adopt_inherited, []
+    adopt, stalled = BackupPlan._adopt_inherited, []
 
-    def stall_once(sender, inherited, floors):
+    def stall_once(plan, inherited, floors):
         if stalled:  # The new holder has just read the list of backups.
             monkeypatch.undo()
             adopt(*stalled)
         elif any(inherited):
-            stalled.extend((sender, inherited, floors))
+            stalled.extend((plan, inherited, floors))
             return hand_to_sibling(mesh, "host-1")
-        return adopt(sender, inherited, floors)
+        return adopt(plan, inherited, floors)
 
-    monkeypatch.setattr(BackupSender, "_adopt_inherited", stall_once)
+    monkeypatch.setattr(BackupPlan, "_adopt_inherited", stall_once)
     mesh.add_worker("host-1")
     mesh.add_worker("host-1")
 
@@ -151,7 +151,7 @@ def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
             )
 
     monkeypatch.setattr(BackupHost, step, stall_once)
-    for backup in former.machine._replication.backups._backups.values():
+    for backup in former.machine._replication.backups._plan.backups.values():
         backup.require_assignment()
     mesh.simulator.advance(5.0)
 

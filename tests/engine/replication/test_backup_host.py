@@ -7,7 +7,7 @@ import inspect
 
 import pytest
 
-from meshcache.engine.replication import backup_sender
+from meshcache.engine.replication import backup_plan, backup_sender
 from meshcache.engine.replication.backup_host import BackupHost
 from meshcache.testing.invariants import InvariantBroken
 from tests.engine.calls import settle, start
@@ -16,7 +16,8 @@ from tests.engine.calls import settle, start
 def test_the_sender_assigns_no_field_of_the_record():
     assigned = {
         ast.unparse(node.value)
-        for node in ast.walk(ast.parse(inspect.getsource(backup_sender)))
+        for module in (backup_plan, backup_sender)
+        for node in ast.walk(ast.parse(inspect.getsource(module)))
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
     }
 

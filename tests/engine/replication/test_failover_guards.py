@@ -126,7 +126,7 @@ def test_a_writer_asks_again_if_the_owner_could_not_skip_a_backup(
 def test_a_former_sender_assigns_no_backups(mesh, monkeypatch):
     engine, assigned = get_engine(mesh, "host-0"), []
     sender = engine._replication.backups
-    backup = next(iter(sender._backups.values()))
+    backup = next(iter(sender._plan.backups.values()))
     monkeypatch.setattr(BackupSender, "_assign", lambda *_: assigned.append(True))
     backup.busy = backup.agreed = False
     engine._manager.store.shared.write_role(Role.BACKUP, 7, engine._context.now + 1)
@@ -306,7 +306,7 @@ def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
     def is_kept(seconds, rejoin):
         row.dead_version = version_at(engine._context.wall_ns - seconds * 10**9)
         row.rejoin = rejoin
-        return engine._replication.backups._may_live(row)
+        return engine._replication.backups._plan._may_live(row)
 
     assert is_kept(1, 0)
     assert not is_kept(60, 0)
@@ -327,7 +327,7 @@ def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):
 
 def test_batches_shrink_when_a_backup_is_slow_to_take_them(mesh, key):
     sender = get_engine(mesh, "host-1")._replication.backups
-    backup = sender._backups[get_engine(mesh, "host-2").me.host_id]
+    backup = sender._plan.backups[get_engine(mesh, "host-2").me.host_id]
     mesh.simulator.pause(mesh.node_on("host-2"), 0.85)
 
     cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
@@ -534,7 +534,7 @@ def test_the_stream_goes_on_if_the_row_of_another_backup_host_is_reused(mesh, ke
     cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
     find_row(mesh, "host-1", "host-0").store = 7
 
-    sender._update_hosts(sender._list_running())
+    sender._plan._update_hosts(sender._plan._list_running())
     mesh.do(1, lambda _seat: cache.aset(key, "new"))
     mesh.simulator.advance(0.5)
 
@@ -545,13 +545,13 @@ def test_the_stream_goes_on_if_the_row_of_another_backup_host_is_reused(mesh, ke
 def test_a_backup_that_followed_an_earlier_log_cannot_resume(mesh):
     engine, host = get_engine(mesh, "host-0"), get_engine(mesh, "host-1").me
     sender, ledger = engine._replication.backups, engine.recovery.ledger
-    backup = sender._backups[host.host_id]
+    backup = sender._plan.backups[host.host_id]
     tokens = {partition: ledger.read_token(partition) for partition in backup.kept}
     assert backup.kept == ledger.find_resumable(host.store, tokens)[0]
 
     for segment, cursor in backup.cursors.items():
         backup.cursors[segment] = cursor._replace(log_id=cursor.log_id + 1)
-    sender._record_progress()
+    sender._plan.record_progress()
 
     assert set() == ledger.find_resumable(host.store, tokens)[0]
 

@@ -7,6 +7,7 @@ from itertools import count
 
 import pytest
 
+from meshcache.engine.replication.backup_plan import BackupPlan
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.host.resize import warn_if_displaced, warn_if_too_small
@@ -169,14 +170,14 @@ def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkey
     owned = filter(store.shared.is_served, range(PARTITIONS))
     tokens = {partition: ledger.read_token(partition) for partition in owned}
     monkeypatch.delattr(BackupSender, "_send_description")
-    monkeypatch.delattr(BackupSender, "_choose_hosts")
+    monkeypatch.delattr(BackupPlan, "_choose_hosts")
 
     overwrite_log(mesh)
     mesh.simulator.advance_until(
         lambda: engine._context.counters.backups_restarted, within=5.0, every=0.0002
     )
 
-    engine._replication.backups._count_protected()  # As after any other change.
+    engine._replication.backups._plan._count_protected()  # As after any other change.
     assert engine.complete
     assert count_lag(engine)
     assert ledger.find_resumable(other, tokens)[0] < tokens.keys()
@@ -234,7 +235,7 @@ def test_a_skipped_delete_reaches_a_backup_that_has_lost_the_log(world, moment):
     else:
         terms.skip(backup.shared.host, lambda _is_skipped: None)
     if moment == "during":
-        list(sender._read(sender._backups[host_id_of(backup.shared.host)]))
+        list(sender._read(sender._plan.backups[host_id_of(backup.shared.host)]))
     mesh.simulator.advance(3.0)
 
     assert mesh.settled()

@@ -35,7 +35,7 @@ def stall_once(monkeypatch, owner, name, is_wanted, seconds=STALL):
 
 def restart_backups(mesh):
     for seat in mesh.simulator.running():
-        for backup in seat.machine._replication.backups._backups.values():
+        for backup in seat.machine._replication.backups._plan.backups.values():
             if seat.host == "host-0":
                 backup.forget(backup.kept.copy())
 

@@ -446,7 +446,7 @@ def test_a_backup_that_became_unwanted_during_its_assignment_is_dropped(world):
     mesh.start(3, hosts=3)
     mesh.simulator.advance(1.0)
     sender = mesh.simulator.seats[0].machine._replication.backups
-    backup, other = sender._backups.values()
+    backup, other = sender._plan.backups.values()
     wanted, peer = backup.wanted, sender._peers.find_usable(backup.host_id)
 
     backup.wanted, backup.busy = wanted | other.wanted, True
