@@ -14,8 +14,9 @@ from meshcache.config.address import Address, parse
 from meshcache.config.gateways import PRIVATE_ADDRESS
 from meshcache.config.runtime_dir import list_directories
 from meshcache.errors import ConfigError
-from meshcache.gateways.connection import Clients, Connection, create_context
+from meshcache.gateways.connection import Clients, Connection
 from meshcache.gateways.port import BACKLOG, Port
+from meshcache.gateways.tls import create_context
 from meshcache.lifecycle.gateways import ClientCounters
 from meshcache.lifecycle.sockets import close_inherited
 from meshcache.logs import Logger, defer_logs

@@ -25,14 +25,16 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.errors import ConfigError
 from meshcache.host.memory import GrowthAllowance
+from meshcache.host.names import supersede_other_secrets
+from meshcache.host.pressure import has_cap
 from meshcache.host.recovery import map_recovery
-from meshcache.host.resize import has_cap, resize_if_needed
+from meshcache.host.resize import resize_if_needed
 from meshcache.lifecycle.discovery import DiscoveryThread
 from meshcache.lifecycle.driver import Driver
 from meshcache.lifecycle.sandbox import check_sandbox
 from meshcache.lifecycle.servers.workers import is_in_server, watcher
 from meshcache.lifecycle.sockets import close_inherited
-from meshcache.lifecycle.stores import open_host_store, supersede_other_secrets
+from meshcache.lifecycle.stores import open_host_store
 from meshcache.lifecycle.wallclock import WallClock
 from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member, PortState, ProcessKind, State, rank_process

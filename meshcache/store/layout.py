@@ -151,7 +151,7 @@ class SharedHeader:
     DISPLACED: Final = 116  # Three words; see displaced.py.
     TAG_STATE: Final = 120  # Eight words; see `tags.TagWord`.
     CLOSED_UNTIL: Final = 128  # 121 words; see closures.py.
-    PRESSURE: Final = 252  # Three words; see host/resize.py.
+    PRESSURE: Final = 252  # Three words; see host/pressure.py.
     RESERVATIONS: Final = 256  # Three words for each; see reserves.py.
     RANK: Final = 448  # See `Shared`, for these four. Release 0.8 leaves them alone.
     EMPTIED_AT: Final = 449

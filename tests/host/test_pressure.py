@@ -9,7 +9,7 @@ import pytest
 
 from meshcache import Node
 from meshcache.host import cgroups, memory
-from meshcache.host.resize import lift_caps
+from meshcache.host.pressure import lift_caps
 from meshcache.host.stores import open_store
 from meshcache.store.layout import MAIN, Ring
 from tests.host.test_stores import opened, read, write

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from meshcache.lifecycle.stores import register_project
+from meshcache.host.projects import register_project
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import pytest
 import zmq
 
 from meshcache.model import Member, State, make_node_id
+from meshcache.transport.curve import Curve
 from meshcache.transport.keys import derive_key
-from meshcache.transport.sockets import Curve
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Ack, Gossip, Ping
 

@@ -8,7 +8,8 @@ import pytest
 
 from meshcache import Cache, ConfigError
 from meshcache.clock import monotonic
-from meshcache.host.resize import rank_keys, warn_if_too_small
+from meshcache.host.pressure import warn_if_too_small
+from meshcache.host.resize import rank_keys
 from meshcache.host.stores import open_private_store
 from meshcache.store import reserves
 from meshcache.store.accounts import hash_cache

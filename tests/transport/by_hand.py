@@ -12,7 +12,7 @@ from typing import final
 from nacl.bindings import crypto_box, crypto_box_keypair, crypto_box_open
 from zmq.utils import z85
 
-from meshcache.transport.sockets import Curve
+from meshcache.transport.curve import Curve
 
 __all__ = ["GREETING", "READY", "Member", "command", "greeted", "part", "shake_hands"]
 

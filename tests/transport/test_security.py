@@ -9,12 +9,7 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
-from meshcache.transport.sockets import (
-    ZAP_DOMAIN,
-    ZAP_ENDPOINT,
-    Curve,
-    ZapAuthenticator,
-)
+from meshcache.transport.curve import ZAP_DOMAIN, ZAP_ENDPOINT, Curve, ZapAuthenticator
 
 KEY = bytes(range(32))
 

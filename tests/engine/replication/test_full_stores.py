@@ -10,7 +10,7 @@ import pytest
 from meshcache.engine.replication.backup_plan import BackupPlan
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.hashing import PARTITIONS, partition_of
-from meshcache.host.resize import warn_if_displaced, warn_if_too_small
+from meshcache.host.pressure import warn_if_displaced, warn_if_too_small
 from meshcache.model import host_id_of
 from meshcache.store.backups import Lag
 from meshcache.store.displaced import count_evictions

@@ -1,0 +1,136 @@
+"""Report a store that is too small, and let one grow again after a shortage."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from meshcache.clock import monotonic
+from meshcache.config.units import show_size
+from meshcache.host.memory import make_reserver
+from meshcache.host.stores import StoreHandle
+from meshcache.logs import Logger
+from meshcache.store.counters import Counted
+from meshcache.store.displaced import count_displaced, count_evictions, take_displaced
+from meshcache.store.entries import Entries
+from meshcache.store.eviction import Allocator
+from meshcache.store.layout import MAIN, SMALL, Layout, Ring, SharedHeader, Words
+from meshcache.store.reservation import is_capped, lift_cap
+from meshcache.store.reserves import renew_reservations
+from meshcache.store.store import LockUnavailable, Store
+
+RECORDS_PER_STEP: Final = 128
+"""Records to compact while the segment's lock is held."""
+MAX_STEPS: Final = 512
+"""Steps for each call. In a very large store, ordinary writes do the remainder."""
+STEP_PAUSE: Final = 0.001
+"""Seconds between steps, in which writers can take the lock."""
+
+WINDOW_SECONDS: Final = 3600
+EVICTED_PART: Final = 10
+"""A store is too small if it evicts this part of its entries within the window."""
+WARNING_INTERVAL: Final = 86_400
+
+_WINDOW_END, _EVICTED_BEFORE, _QUIET_UNTIL = range(3)
+
+_log = Logger("meshcache.store", defer=True)
+
+
+def manage_memory(handle: StoreHandle) -> None:
+    """Renew reservations, lift caps, and warn of a full store. Call it regularly."""
+    store = handle.store
+    renew_reservations(store, monotonic())
+    lift_caps(handle)
+    # An observer, which asks for no memory, leaves the warning to the application.
+    if handle.path is None or store.shared.processes[4 * (store.me & 0xFFFF) + 1]:
+        warn_if_displaced(store, monotonic())
+        warn_if_too_small(store, monotonic())
+
+
+def warn_if_displaced(store: Store, now: float) -> None:
+    """Warn, once for the host, when a handover has ended that did not fit."""
+    if count := take_displaced(store, now):
+        _log.warning(
+            "The entries that this host has received from others did not all fit: it "
+            "evicted %d, the least read first. If they are still needed, raise "
+            "max_bytes (now %s), or keep more hosts.",
+            count,
+            show_size(store.shared.max_bytes),
+        )
+
+
+def warn_if_too_small(store: Store, now: float) -> None:
+    """Warn, once a day for the host, if many live entries are evicted."""
+    state = store.shared.words[SharedHeader.PRESSURE :]
+    held = sum(header[Words.COUNTERS + Counted.ENTRIES] for header in store.headers)
+    evicted = count_evictions(store) - count_displaced(store)
+    if 2 * held < sum(Layout.of(header).slots for header in store.headers):
+        # The variants of one call share a set of the index, however empty the store is.
+        evicted -= sum(h[Words.COUNTERS + Counted.CONFLICTS] for h in store.headers)
+    evicted = max(evicted, 0)
+    recent, second = evicted - state[_EVICTED_BEFORE], int(max(now, 0))
+    if second >= state[_WINDOW_END] or recent < 0:  # A resize resets the counters.
+        state[_WINDOW_END], state[_EVICTED_BEFORE] = second + WINDOW_SECONDS, evicted
+    if recent * EVICTED_PART <= held or second < state[_QUIET_UNTIL]:
+        return
+    state[_QUIET_UNTIL] = second + WARNING_INTERVAL
+    usage = store.usage()
+    _log.warning(
+        "This host's store is full, and has evicted %d entries that had not expired; "
+        "so far %r has lost the most. If they are still needed, raise max_bytes (now "
+        "%s), or give the caches that must keep their entries reserve=. This is logged "
+        "at most once a day.",
+        recent,
+        max(usage, key=lambda name: usage[name].evictions, default=""),
+        show_size(store.shared.max_bytes),
+    )
+
+
+def has_cap(header: memoryview[int]) -> bool:
+    """Return whether a ring of a segment has found no memory to grow into."""
+    return is_capped(header, SMALL) or is_capped(header, MAIN)
+
+
+def lift_caps(handle: StoreHandle) -> None:
+    """Lift the caps of all rings for which there is memory now. Call it regularly."""
+    steps = MAX_STEPS
+    for number, header in enumerate(handle.store.headers):
+        if has_cap(header) and steps and handle.path is not None:
+            with suppress(
+                OSError, ValueError, LockUnavailable
+            ):  # The next call tries again.
+                steps -= _lift_segment(handle, handle.path, number, steps)
+
+
+def _lift_segment(
+    handle: StoreHandle, folder: Path, number: int, max_steps: int
+) -> int:
+    """Lift a segment's caps, and compact the main ring up to its new part.
+
+    Writers would reach that part too, but would evict entries on their way.
+    Returns the number of steps taken.
+    """
+    store, header = handle.store, handle.store.headers[number]
+    memory = handle.memory(number)
+    reserve = make_reserver(memory, folder / str(number), warn=False)
+    allocator = Allocator(Entries(store.shared, memory))
+    target = 0
+
+    def run_step() -> None:
+        nonlocal target
+        if store.headers[number] is not header:
+            raise LockUnavailable  # The store was resized meanwhile.
+        if not target:
+            target = lift_cap(memory, MAIN, reserve)
+            lift_cap(memory, SMALL, reserve)
+        allocator.compact(target, RECORDS_PER_STEP, monotonic())
+
+    for step in range(1, max_steps + 1):
+        for pause in store.with_segment_lock(number, run_step):
+            time.sleep(pause)
+        if header[MAIN + Ring.TAIL] >= target:
+            return step
+        time.sleep(STEP_PAUSE)
+    return max_steps
