@@ -74,9 +74,9 @@ class HeldRole:
 
     def find_holder(self) -> Peer | None:
         """Return the sibling that has the role."""
-        rival = self._read_other_holder()
+        other = self._read_other_holder()
         siblings = self._peers.list_on_host(self._context.me.host_id)
-        return next((p for p in siblings if _shorten(p.member.node_id) == rival), None)
+        return next((p for p in siblings if _shorten(p.member.node_id) == other), None)
 
     def try_acquire(self) -> bool:
         """Take the role unless a sibling has it; return whether this node has it."""

@@ -111,7 +111,7 @@ def _apply_backlog(
     known = outbox.broadcasts.find_ids(record.id for record in message.records)
     missed = dict.fromkeys((r for r in message.records if r.id not in known), 0)
     dated_at = context.now
-    if isinstance(message, ApplyBacklog) and _is_idle(context, manager):
+    if isinstance(message, ApplyBacklog) and _serves_nothing(context, manager):
         dated_at = _backdate(context, manager, message)
         dates = zip(message.records, message.versions, strict=False)
         missed |= {r: v for r, v in dates if r in missed and v < MAX_VERSION}
@@ -163,7 +163,7 @@ def _backdate(
     return max([since - LOOKBACK, *(c.since for c in cursors if c.absent)])
 
 
-def _is_idle(context: Context, manager: PartitionManager) -> bool:
+def _serves_nothing(context: Context, manager: PartitionManager) -> bool:
     """Return whether this host will serve none of its entries until it is purged."""
     return context.now >= manager.store.shared.trusted_until or not any(
         manager.ownership.find_served()
