@@ -17,6 +17,7 @@ import pytest
 
 import meshcache
 from meshcache import logs
+from meshcache.lifecycle.maintenance import Task
 from meshcache.logs import Logger, defer_logs, flush_logs
 
 log = Logger("meshcache.test")
@@ -101,11 +102,12 @@ def test_hosts_join_and_hand_over_while_logging_is_stuck(make_pair, gate, caplog
 
 
 @pytest.mark.slow
-def test_a_stuck_seed_function_delays_no_housekeeping(make_node, until):
+def test_a_stuck_seed_function_delays_no_maintenance(make_node, until):
     released, rounds = threading.Event(), []
     node = make_node(seeds=[lambda: released.wait(30) and []], request_timeout=0.1)
     try:
-        node.start()._runner.on_housekeeping = lambda: rounds.append(1)
+        task = Task(lambda: rounds.append(1), every=0.1)
+        node.start()._runner.maintenance.add({"count": task})
         until(lambda: len(rounds) > 1)
     finally:
         released.set()

@@ -1,6 +1,6 @@
 """Find the addresses of other nodes, without contacting them.
 
-These calls may block, so they run on the discovery thread, never on the I/O thread.
+These calls may block, so they never run on the I/O thread.
 Results are not cached, because addresses change.
 """
 

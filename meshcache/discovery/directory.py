@@ -179,20 +179,6 @@ class Directory:
         self._died.clear()
         return DirectoryScan(alive, died)
 
-    def read_state(self) -> tuple[int, int] | None:
-        """Return what changes with the directory's files; None if a sibling has ended.
-
-        This costs much less than a scan. Two changes within one tick of the file
-        system's clock can have the same state.
-        """
-        try:
-            if any(_lock(each.fd, fcntl.LOCK_SH) for each in self._siblings.values()):
-                return None
-            found = os.lstat(self.path)
-        except OSError:
-            return None
-        return found.st_ino, found.st_ctime_ns
-
     def _publish(self, record: NodeRecord) -> None:
         content = _encode(record)
         for attempt in range(REGISTER_ATTEMPTS):
@@ -382,12 +368,6 @@ class Directories:
         return DirectoryScan(
             tuple(r for r in alive.values() if r not in died), tuple(died)
         )
-
-    def read_state(self) -> list[tuple[int, int]] | None:
-        """See `Directory.read_state`. It leaves out those that cannot be used."""
-        states = [each.read_state() for each in self._directories if each.is_registered]
-        known = [state for state in states if state is not None]
-        return known if known and len(known) == len(states) else None
 
     def _for_each(self, action: Callable[[Directory], None]) -> None:
         errors = []

@@ -27,8 +27,6 @@ from meshcache.store.store import Store
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
 
-_ALLOWANCE_INTERVAL: Final = 10.0
-"""Seconds between the renewals of a `GrowthAllowance`."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _PROCESS: Final = Path("/proc/self")
@@ -248,16 +246,17 @@ class GrowthAllowance:
         self._store = store
         self._folder = folder
         self._segments = store.segments
-        self._due_at = 0.0
 
-    def renew(self, now: float) -> None:
-        """Measure the free memory again if that is due, or if the store was resized."""
+    def is_outdated(self) -> bool:
+        """Return whether the store was resized since the last renewal."""
+        return self._segments is not self._store.segments
+
+    def renew(self) -> None:
+        """Measure the free memory again."""
         store = self._store
-        if not self._folder or (
-            now < self._due_at and self._segments is store.segments
-        ):
+        self._segments = store.segments
+        if not self._folder:
             return
-        self._segments, self._due_at = store.segments, now + _ALLOWANCE_INTERVAL
         (free, usage), gauge = _find_tightest_limit(self._folder), (0, 0)
         if usage is not None:
             stat = usage.with_name("memory.stat")

@@ -18,7 +18,6 @@ from meshcache.clock import monotonic, time_ns
 from meshcache.host.discards import warn_of_discard
 from meshcache.host.files import acquire_gate, create
 from meshcache.host.locks import GATE, PROCESSES_AT, SEGMENTS_AT
-from meshcache.host.pressure import manage_memory
 from meshcache.host.stores import StoreHandle
 from meshcache.logs import Logger
 from meshcache.native import view_shared
@@ -65,7 +64,6 @@ _log = Logger("meshcache.store", defer=True)
 
 def resize_if_needed(handle: StoreHandle) -> None:
     """Resize the store if its processes ask for another size."""
-    manage_memory(handle)
     handle.adopt_size()
     shared = handle.store.shared
     wanted = max(handle.processes(), default=0)

@@ -334,11 +334,14 @@ class StoreHandle:
         ]
 
     def record_heartbeat(self, linger: float) -> None:
-        """Record that this store is in use, and supersedes those of other layouts."""
+        """Record that this store is in use, and keep its accounts current."""
         words = self.store.shared.words
         words[SharedHeader.LIVED] = int(read_wall_time())
         words[SharedHeader.LINGER] = max(int(linger), self.min_linger)
         retire_dead(self.store, monotonic())
+
+    def absorb_other_layouts(self) -> None:
+        """Merge or remove the cluster's unused stores of other releases."""
         if self.path is not None:
             with _guard:
                 absorb_leftovers(self.store, self.path, _open_unshared)
@@ -421,12 +424,12 @@ class StoreHandle:
         if self.path is None or self.locks is None:
             return True
         try:
-            self.path.joinpath("locks").lstat()
+            found = os.lstat(f"{self.path}/locks")
+            return os.path.samestat(found, os.fstat(self.locks.fd))
         except PermissionError:
             return not any(header[Words.MOVED] for header in self.store.headers)
         except OSError:
             return False
-        return is_same_file(self.path / "locks", self.locks.fd)
 
 
 def open_private_store(
@@ -516,6 +519,7 @@ def _find_or_enter(path: Path, request: _Request, linger: float) -> StoreHandle:
     if Access.CREATE not in request.access:
         handle.min_linger = handle.store.shared.words[SharedHeader.LINGER]
     handle.record_heartbeat(linger)
+    handle.absorb_other_layouts()
     if server := identify_server():
         handle.store.shared.words[SharedHeader.SERVER] = server
     return handle

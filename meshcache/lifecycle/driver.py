@@ -86,7 +86,8 @@ class Driver:
         loops: the event loops to monitor for stalls.
 
     Attributes:
-        on_turn: called after each turn, with the links that it lost; must not block.
+        on_link_lost: called with the address of a link that broke; must not block.
+        on_timer: called with the time after the engine's timers; must not block.
     """
 
     def __init__(
@@ -123,7 +124,9 @@ class Driver:
         self._warned: set[str] = set()
         self._departed: deque[tuple[float, str]] = deque()
         self._is_behind = False
-        self.on_turn: Callable[[Iterable[str]], None] = lambda _lost: None
+        self._due: float | None = None  # The engine's deadline; None after an input.
+        self.on_link_lost: Callable[[str], None] = lambda _address: None
+        self.on_timer: Callable[[float], None] = lambda _now: None
         self.closed = False
         self.garbage = InvalidFrames()
         self.errors = 0
@@ -198,6 +201,7 @@ class Driver:
         try:
             self._handle_inputs()
         except Exception:  # noqa: BLE001 - no caller could handle it
+            self._due = None
             self.errors += 1
             _log.exception(
                 "unexpected error on the I/O thread; the node continues. Please "
@@ -205,9 +209,10 @@ class Driver:
             )
         self._wake_loops()
         # A thread that is far behind never sleeps until a timer is due.
-        waited = monotonic() - self._awake_since - (thread_time() - used)
-        if waited > STARVED_TURN_SECONDS:
-            self._engine.record_lateness(waited)
+        if (seconds := monotonic() - self._awake_since) > STARVED_TURN_SECONDS:
+            waited = seconds - (thread_time() - used)
+            if waited > STARVED_TURN_SECONDS:
+                self._engine.record_lateness(waited)
 
     def _wake_loops(self) -> None:
         """Deliver results to tasks, and release the leases of closed loops."""
@@ -221,8 +226,13 @@ class Driver:
         longest = IDLE_POLL_TIMEOUT if self._stop_by is None else LEAVE_POLL_TIMEOUT
         if self._loops.busy:
             longest = min(longest, CHECK_INTERVAL)
-        due = self._engine.deadline()
-        return longest if due is None else min(longest, due - monotonic())
+        return min(longest, self._find_deadline() - monotonic())
+
+    def _find_deadline(self) -> float:
+        if self._due is None:
+            due = self._engine.deadline()
+            self._due = NEVER if due is None else due
+        return self._due
 
     def _handle_inputs(self) -> None:
         engine, transport, began = self._engine, self._transport, monotonic()
@@ -230,11 +240,8 @@ class Driver:
             self._handle_frame(arrival)
         if transport.woken:
             self._apply_effects(engine.on_store_changed(monotonic()))
-        for address in (lost := transport.pop_lost()):
-            transport.expect_free_ports(address)
-            self._apply_effects(engine.connection_lost(address, monotonic()))
-        for address in transport.pop_connected():
-            self._apply_effects(engine.connection_made(address, monotonic()))
+        if transport.has_link_events:
+            self._handle_link_events()
         while self._posts:
             self._apply_effects(self._posts.popleft()(engine, monotonic()))
         for _ in range(min(len(self._operations), OPERATIONS_PER_TURN)):
@@ -243,10 +250,18 @@ class Driver:
         self._tick(began, now)
         if engine.awaits_writes:
             self._store.watch(self._slot, self._port.number)
-        self._close_links(now)
-        transport.close_idle_links(now)
+        if self._departed:
+            self._close_links(now)
         self._loops.check_stalls()
-        self.on_turn(lost)
+
+    def _handle_link_events(self) -> None:
+        engine, transport = self._engine, self._transport
+        for address in transport.pop_lost():
+            self.on_link_lost(address)
+            transport.expect_free_ports(address)
+            self._apply_effects(engine.connection_lost(address, monotonic()))
+        for address in transport.pop_connected():
+            self._apply_effects(engine.connection_made(address, monotonic()))
 
     def _start_operation(self, ticket: Ticket | None, operation: Operation) -> None:
         if ticket is not None:
@@ -260,12 +275,13 @@ class Driver:
 
         After a long turn they wait for one more, so that replies precede timeouts.
         """
-        due = self._engine.deadline()
-        if due is None or due > now:
+        if self._find_deadline() > now:
             return
         self._is_behind = now - began > LONG_TURN_SECONDS and not self._is_behind
         if not self._is_behind:
             self._apply_effects(self._engine.tick(now))
+            self._transport.close_idle_links(now)
+            self.on_timer(now)
 
     def _handle_frame(self, arrival: Arrival) -> None:
         frame = arrival.frame
@@ -299,6 +315,7 @@ class Driver:
     # --- effects -----------------------------------------------------------------
 
     def _apply_effects(self, effects: Iterable[Effect]) -> None:
+        self._due = None
         for effect in effects:
             match effect:
                 case Send(address, message):

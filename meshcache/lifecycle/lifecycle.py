@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, Unpack, final
 from weakref import WeakSet
@@ -32,10 +33,11 @@ from meshcache.engine.ops import ReportMade
 from meshcache.engine.replication.progress import measure_live_bytes
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
-from meshcache.lifecycle.attached import Attached, Monitor
+from meshcache.lifecycle.attached import Attached, Monitor, Runner
 from meshcache.lifecycle.draining import Drainer, HostView
 from meshcache.lifecycle.events import Events
 from meshcache.lifecycle.gateways import Gateways
+from meshcache.lifecycle.maintenance import URGENT_INTERVAL, Event, Task
 from meshcache.lifecycle.readiness import Readiness
 from meshcache.lifecycle.runners import create_runner
 from meshcache.lifecycle.servers.apache import warn_of_large_cache
@@ -45,7 +47,7 @@ from meshcache.lifecycle.servers.notices import (
     read_notice,
 )
 from meshcache.lifecycle.servers.signals import hold_off_sigterm
-from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
+from meshcache.lifecycle.servers.uvicorn import lacks_hook, stop_with_uvicorn
 from meshcache.lifecycle.servers.uwsgi import is_uwsgi_master
 from meshcache.lifecycle.servers.workers import (
     is_loading_worker,
@@ -72,7 +74,7 @@ from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.metrics.counters import OTHERS, TIERS
 from meshcache.runtime.metrics.figures import compute_figures
 from meshcache.runtime.metrics.incidents import IncidentLog
-from meshcache.runtime.runtime import EventCallback, Runner, Runtime, StoreChanged
+from meshcache.runtime.runtime import EventCallback, Runtime, StoreChanged
 from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
 from meshcache.threads import CooperativeLock, allocate_lock, start_thread
@@ -146,7 +148,6 @@ class Lifecycle:
         self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
-        self._has_new_check = False
         self._totals = CacheTotals()
         self._publisher: TotalsPublisher | None = None
         self._monitor: Monitor | None = None
@@ -259,8 +260,6 @@ class Lifecycle:
             runtime.register(loader)
         self._publisher = TotalsPublisher(runtime.handle, self._take_sample)
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
-        runner.on_housekeeping = self._do_housekeeping
-        runner.needs_housekeeping = self._needs_housekeeping
         self._drainer = Drainer(runtime) if runner.has_sockets else None
         self._runner = runner
         if runner.has_sockets:
@@ -268,53 +267,78 @@ class Lifecycle:
         _running.add(self)
         follow_server(stop=_stop_all, stop_job=_stop_after_job, drain=_drain_all)
         stop_with_uvicorn(stop_before_sigterm)
+        runner.maintenance.add(self._list_tasks(runner, self._publisher))
 
-    def _needs_housekeeping(self) -> bool:
-        """Return whether something waits for it, such as a server that stops."""
-        stop_with_uvicorn(stop_before_sigterm)  # It may have started after this node.
-        is_unknown = self._kind is not ProcessKind.SERVING and bool(self.config.seeds)
-        is_due = is_unknown and monotonic() >= self._worker_check_at
-        is_due |= self._monitor is not None and self._monitor.has_retries()
-        if (runtime := self._runtime) is not None:
-            is_due |= bool(runtime.upstreams.reachability.broken)
-        return is_server_stopping() or is_due or self._has_new_check
+    def _list_tasks(
+        self, runner: Runner, publisher: TotalsPublisher
+    ) -> dict[str, Task]:
+        """Return the rows of the maintenance table for the server and the caches."""
+        runtime, near, far = runner.runtime, Event.NEIGHBOURS, Event.HOSTS
+        tasks = {
+            "hook a late uvicorn": Task(
+                partial(stop_with_uvicorn, stop_before_sigterm), is_urgent=lacks_hook
+            ),
+            "drain while the server lingers": Task(
+                partial(self._early_drain.poll, self._drain_before_exit),
+                is_urgent=is_server_stopping,
+            ),
+            "log incidents": Task(
+                partial(self._log_incidents, runtime),
+                after=(near, far),
+                is_urgent=lambda: runtime.upstreams.reachability.broken,
+            ),
+            "publish the counters": Task(publisher.publish_if_due, after=(far,)),
+        }
+        if self._kind is not ProcessKind.SERVING and self.config.seeds:
+            tasks["notice that a script serves"] = Task(
+                partial(self._notice_serving, runner),
+                is_urgent=self._is_worker_check_due,
+                every=NEVER,
+            )
+        if is_uwsgi_master():
+            tasks["leave the host to the workers"] = Task(
+                partial(self._leave_to_workers, runtime), after=(near,)
+            )
+        if (monitor := self._monitor) is not None:
+            tasks["check the caches"] = Task(
+                partial(self._check_caches, monitor),
+                after=(near, far, Event.BACKEND),
+                is_urgent=monitor.has_work,
+            )
+        return tasks
 
-    def _do_housekeeping(self) -> None:
-        self._has_new_check = False
-        if (runtime := self._runtime) is not None:
-            self._notice_serving()
-            upstreams = runtime.upstreams
-            self._incidents.check_links(upstreams.reachability.broken, runtime.members)
-            self._incidents.check_withdrawn(runtime.withdrawn)
-            self._incidents.check_cut_off(is_cut_off=runtime.is_cut_off)
-            self._incidents.check_seeds(upstreams.counters.seeds_unanswered)
-            self._cpu.poll(now := monotonic())
-            if runtime.me.weight and not runtime.alone:
-                self._incidents.check_cpu(self._cpu.list_shortages(now), now)
-                if runtime.store.shared.host_count > 1 and not runtime.has_backups:
-                    warn_of_large_cache(lambda: measure_live_bytes(runtime.store))
-            self._early_drain.poll(self._drain_before_exit)
-        runner = self._runner
-        is_due = is_uwsgi_master() and not self._is_leaving
-        if is_due and runner is not None and HostView(runner.runtime).has_replacement():
+    def _log_incidents(self, runtime: Runtime) -> None:
+        incidents, upstreams = self._incidents, runtime.upstreams
+        incidents.check_links(upstreams.reachability.broken, runtime.members)
+        incidents.check_withdrawn(runtime.withdrawn)
+        incidents.check_cut_off(is_cut_off=runtime.is_cut_off)
+        incidents.check_seeds(upstreams.counters.seeds_unanswered)
+        self._cpu.poll(now := monotonic())
+        if runtime.me.weight and not runtime.alone:
+            incidents.check_cpu(self._cpu.list_shortages(now), now)
+            if runtime.store.shared.host_count > 1 and not runtime.has_backups:
+                warn_of_large_cache(lambda: measure_live_bytes(runtime.store))
+
+    def _leave_to_workers(self, runtime: Runtime) -> None:
+        if not self._is_leaving and HostView(runtime).has_replacement():
             self._is_leaving = True
             start_thread("leave", delay_forks()(self.renew))
-        if (publisher := self._publisher) is not None:
-            publisher.publish_if_due()
-        if (monitor := self._monitor) is not None:
-            with suppress(RuntimeError):  # A cache was attached just now.
-                monitor.poll(list(self._attached))
 
-    def _notice_serving(self) -> None:
+    def _check_caches(self, monitor: Monitor) -> None:
+        with suppress(RuntimeError):  # A cache was attached just now.
+            monitor.poll(list(self._attached))
+
+    def _is_worker_check_due(self) -> bool:
+        is_unknown = self._kind is not ProcessKind.SERVING
+        return is_unknown and monotonic() + URGENT_INTERVAL >= self._worker_check_at
+
+    def _notice_serving(self, runner: Runner) -> None:
         """Take keys if this process has begun to serve since its node started."""
-        runner, now = self._runner, monotonic()
-        is_unknown = self._kind is not ProcessKind.SERVING and self.config.seeds
-        if runner is not None and is_unknown and now >= self._worker_check_at:
-            age = now - runner.runtime.started_at
-            self._worker_check_at = now + WORKER_CHECK_SHARE * age
-            if is_worker():
-                self._kind = ProcessKind.SERVING
-                runner.begin_serving()
+        age = monotonic() - runner.runtime.started_at
+        self._worker_check_at = monotonic() + WORKER_CHECK_SHARE * age
+        if self._kind is not ProcessKind.SERVING and is_worker():
+            self._kind = ProcessKind.SERVING
+            runner.begin_serving()
 
     def find_store_folder(self) -> Path | None:
         """Start this node as a cache would; return the folder of its shared store."""
@@ -570,7 +594,8 @@ class Lifecycle:
             runtime = self._running(ProcessKind.SCRIPT)
             # Under the lock, or a stop at this moment would be overwritten.
             region.rebind(runtime)
-            self._has_new_check |= getattr(region, "check", None) is not None
+            if self._runner is not None and getattr(region, "check", None):
+                self._runner.maintenance.report(Event.BACKEND)
             return runtime
 
     def release(self) -> list[Attached]:

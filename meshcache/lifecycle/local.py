@@ -27,10 +27,12 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Operation
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
+from meshcache.lifecycle.attached import Runner
+from meshcache.lifecycle.maintenance import Maintenance
 from meshcache.logs import Logger
 from meshcache.model import ProcessKind
 from meshcache.runtime.loading.loops import CHECK_INTERVAL, Loops
-from meshcache.runtime.runtime import EventCallback, Post, Runner, Runtime, member_of
+from meshcache.runtime.runtime import EventCallback, Post, Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
 from meshcache.threads import is_patched, start_thread
 from meshcache.transport.connections import Connections
@@ -65,9 +67,8 @@ class LocalRunner(Runner):
         *,
         timers: bool = True,
     ) -> None:
-        self.on_housekeeping: Callable[[], None] = lambda: None
-        self.needs_housekeeping: Callable[[], bool] = lambda: False
         self._on_event = on_event
+        self.maintenance = Maintenance()
         handle = open_private_store(config.max_bytes, greenlets=is_patched("threading"))
         now = monotonic()
         engine = Engine(

@@ -1,11 +1,11 @@
-"""Run a node as a member of a cluster: its store, I/O thread and discovery."""
+"""Run a node as a member of a cluster: its store, I/O thread and maintenance."""
 
 from __future__ import annotations
 
 import os
 import random
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Self, final
+from typing import Any, Self, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
@@ -26,11 +26,13 @@ from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.errors import ConfigError
 from meshcache.host.memory import GrowthAllowance
 from meshcache.host.names import supersede_other_secrets
-from meshcache.host.pressure import has_cap
+from meshcache.host.pressure import has_cap, manage_memory
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import resize_if_needed
-from meshcache.lifecycle.discovery import DiscoveryThread
+from meshcache.lifecycle.attached import Runner
+from meshcache.lifecycle.discovery import Discovery
 from meshcache.lifecycle.driver import Driver
+from meshcache.lifecycle.maintenance import TASK_INTERVAL, Event, Maintenance, Task
 from meshcache.lifecycle.sandbox import check_sandbox
 from meshcache.lifecycle.servers.workers import is_in_server, watcher
 from meshcache.lifecycle.sockets import close_inherited
@@ -42,7 +44,6 @@ from meshcache.redaction import use_cluster_key
 from meshcache.runtime.runtime import (
     DEADLINE_GRACE,
     EventCallback,
-    Runner,
     Runtime,
     StoreChanged,
     member_of,
@@ -51,8 +52,6 @@ from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.threads import is_patched, start_detached, start_thread
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.zeromq import ZmqTransport
-
-URGENCY_CHECK_INTERVAL: Final = 0.25
 
 _log = Logger("meshcache.members")
 
@@ -74,9 +73,7 @@ class ClusterRunner(Runner):
         on_event: Callable[[EventCallback | StoreChanged], None],
         kind: ProcessKind = ProcessKind.SERVING,
     ) -> None:
-        self.on_housekeeping: Callable[[], None] = lambda: None
-        self.needs_housekeeping: Callable[[], bool] = lambda: False
-        self._urgency_check_at = 0.0
+        self.maintenance = Maintenance(config.directory_interval)
         self._config = config
         self._kind, self._rank = kind, 0
         self._update_rank()
@@ -86,7 +83,6 @@ class ClusterRunner(Runner):
         self._started = False
         self._moving = False
         self._started_at, self._unreached_at = monotonic(), NEVER
-        self._checked: tuple[Member, ...] = ()
         self._clock = WallClock()
         self._silent_since: dict[str, float] = {}
         self._silent: frozenset[str] = frozenset()
@@ -114,14 +110,13 @@ class ClusterRunner(Runner):
                 self._config = copy_config(self._config, observer=False)
             self._clock.update(handle.store)
             self._allowance = GrowthAllowance(handle.store, handle.path)
-            self._allowance.renew(monotonic())
+            self._allowance.renew()
             self._first_write = self._find_last_write()
-            self._discovery = DiscoveryThread(
+            self._discovery = Discovery(
                 self._config,
                 _directory(self._config),
                 self._report_addresses,
                 self._report_death,
-                self._maintain_store,
             )
             self._join = start_thread("io", self._run_io_thread)
             self._await_start()
@@ -130,7 +125,7 @@ class ClusterRunner(Runner):
             if hasattr(self, "_driver"):
                 self._driver.stop(SOCKET_CLOSE_TIMEOUT)
             if hasattr(self, "_join"):
-                self._discovery.stop(SOCKET_CLOSE_TIMEOUT)
+                self._stop_maintenance(SOCKET_CLOSE_TIMEOUT)
                 self._join(2 * SOCKET_CLOSE_TIMEOUT)
             handle.leave()
             raise
@@ -146,6 +141,8 @@ class ClusterRunner(Runner):
             raise self._startup
         runtime = self.runtime
         self._discovery.start(runtime.me)
+        self.maintenance.add(self._list_tasks())
+        self.maintenance.start()
         # Wait until it is known which partitions this host owns.
         timeout = self._config.request_timeout + DEADLINE_GRACE
         runtime.changes.wait_for(
@@ -225,29 +222,13 @@ class ClusterRunner(Runner):
             handle=self._handle,
             loops=runtime.loops,
         )
-        self._driver.on_turn = self._stir_if_needed
+        self._driver.on_link_lost = self._handle_lost_link
+        self._driver.on_timer = self.maintenance.check_conditions
         return self._driver
 
-    def _stir_if_needed(self, lost: Iterable[str]) -> None:
-        """Keep the discovery thread awake for what cannot wait while it dozes."""
-        if not (self._discovery.siblings or frozenset()).isdisjoint(lost):
-            self._discovery.stir()
-        elif (now := monotonic()) >= self._urgency_check_at:
-            self._urgency_check_at = now + URGENCY_CHECK_INTERVAL
-            sibling = self._discovery.next_sibling
-            # Both of these also do work, so no other reason may skip them.
-            is_linked = sibling is None or self._transport.keep_link(sibling)
-            if (
-                self.needs_housekeeping()
-                or not is_linked
-                or self._unreached_at != NEVER
-                or self._silent_since
-                or not self._handle.is_current
-                or self._clock.has_stepped()
-                or self._transport.connections.has_closed_loop()
-                or any(map(has_cap, self._handle.store.headers))
-            ):
-                self._discovery.stir()
+    def _handle_lost_link(self, address: str) -> None:
+        if address in (self._discovery.siblings or ()):
+            self.maintenance.report(Event.NEIGHBOURS)
 
     def _ask_port(self, peer: Peer, address: str) -> None:
         """Test a data port in the background. That leaves a connection in the pool."""
@@ -288,30 +269,84 @@ class ClusterRunner(Runner):
         proof = record.node_id, record.epoch
         self._driver.post(lambda engine, now: engine.proof_of_death(*proof, now))
 
-    def _maintain_store(self, is_thorough: bool) -> bool:  # noqa: FBT001
-        """Maintain the store; return whether it is short of memory."""
-        handle, runtime = self._handle, self.runtime
-        if is_thorough:
-            handle.record_heartbeat(self._config.linger)
-            resize_if_needed(handle)
-            self._supersede_stores()
-        runtime.store.follow_resizes()
-        self._allowance.renew(monotonic())
-        if self._clock.update(runtime.store):
+    # --- maintenance -------------------------------------------------------------
+
+    def _list_tasks(self) -> dict[str, Task]:
+        """Return the rows of the table for the store and the network."""
+        config, handle, runtime = self._config, self._handle, self.runtime
+        near, far = Event.NEIGHBOURS, Event.HOSTS
+        return {
+            "scan the directory": Task(
+                self._scan_directory,
+                after=(near, far),
+                is_urgent=self._lacks_link,
+                min_gap=config.directory_interval,
+            ),
+            # A store whose processes were killed lingers from their last heartbeat on.
+            "record a heartbeat": Task(
+                lambda: handle.record_heartbeat(config.linger),
+                after=(far,),
+                every=min(TASK_INTERVAL, config.linger / 4 or NEVER),
+            ),
+            "remove other stores": Task(self._remove_other_stores, after=(near,)),
+            "manage memory": Task(
+                lambda: manage_memory(handle),
+                after=(far,),
+                is_urgent=lambda: any(map(has_cap, handle.store.headers)),
+            ),
+            "resize the store": Task(self._resize_store, after=(near,)),
+            "allow growth": Task(
+                self._allowance.renew, is_urgent=self._allowance.is_outdated
+            ),
+            "follow the clock": Task(
+                self._follow_clock, after=(far,), is_urgent=self._clock.has_stepped
+            ),
+            "close unused connections": Task(
+                lambda: runtime.connections.sweep(runtime.upstreams.list_addresses()),
+                after=(far,),
+                is_urgent=runtime.connections.has_closed_loop,
+            ),
+            "check the fixed ports": Task(self._check_ports, after=(near,)),
+            "check the store": Task(
+                self._check_store, after=(near, far), is_urgent=self._doubts_store
+            ),
+        }
+
+    def _scan_directory(self) -> None:
+        if self._discovery.scan():
+            self.maintenance.report(Event.NEIGHBOURS)
+        if self._lacks_link():
+            self._driver.post(self._link_to_sibling)
+
+    def _lacks_link(self) -> bool:
+        sibling = self._discovery.next_sibling
+        return sibling is not None and not self._transport.keeps_link(sibling)
+
+    def _link_to_sibling(self, _engine: Engine, _now: float) -> list[Effect]:
+        if (sibling := self._discovery.next_sibling) is not None:
+            self._transport.keep_link(sibling)
+        return []
+
+    def _remove_other_stores(self) -> None:
+        self._handle.absorb_other_layouts()
+        self._supersede_stores()
+
+    def _resize_store(self) -> None:
+        resize_if_needed(self._handle)
+        self.runtime.store.follow_resizes()
+        self._transport.update_server()
+
+    def _follow_clock(self) -> None:
+        if self._clock.update(self.runtime.store):
             offset_ns = self._clock.offset_ns
             self._driver.post(lambda engine, _now: engine.set_wall_offset(offset_ns))
-        self._transport.update_server()
-        self.on_housekeeping()
-        runtime.connections.sweep(runtime.upstreams.list_addresses())
-        members, is_waiting = runtime.members(), self._unreached_at != NEVER
-        is_blind = not self._config.directory  # No change makes a round thorough.
-        is_due = is_thorough or is_blind or is_waiting or self._silent_since
-        if is_due or members is not self._checked:
-            self._checked = members
-            self._transport.check_port_holder(has_siblings=bool(runtime.siblings))
-            if runtime.store.shared.host == runtime.me.store:
-                self._check_store(is_thorough=is_thorough)
-        return is_thorough and any(map(has_cap, runtime.store.headers))
+
+    def _check_ports(self) -> None:
+        self._transport.check_port_holder(has_siblings=bool(self.runtime.siblings))
+
+    def _doubts_store(self) -> bool:
+        is_waiting = self._unreached_at != NEVER or bool(self._silent_since)
+        return is_waiting or not self._handle.is_current
 
     def _supersede_stores(self) -> None:
         """Deal with the stores of other secrets, unless this script has only read.
@@ -330,9 +365,11 @@ class ClusterRunner(Runner):
         self._rank = max(self._rank, rank)
         return self._rank
 
-    def _check_store(self, *, is_thorough: bool) -> None:
+    def _check_store(self) -> None:
         """Restart the node if it can no longer use its store."""
         handle, runtime = self._handle, self.runtime
+        if runtime.store.shared.host != runtime.me.store:
+            return
         siblings = [m for m in runtime.members() if m.store == runtime.me.store]
         is_lone = self._is_lone_host()
         self._silent = self._find_silent(self._discovery.sharing if is_lone else set())
@@ -357,7 +394,7 @@ class ClusterRunner(Runner):
                 f"{handle.path} was removed, with about {handle.count_entries()} "
                 "entries; restarting with a new store"
             )
-        elif is_thorough and not self._transport.key.is_current():
+        elif not self._transport.key.is_current():
             self._request_restart(
                 "the host's key has changed; restarting with the new key"
             )
@@ -392,7 +429,7 @@ class ClusterRunner(Runner):
     def _handle_event(self, event: EventCallback) -> None:
         self.runtime.record_event(event)
         if isinstance(event, Changed):
-            self._stir_unless_routine(event.member)
+            self._report_change(event.member)
         self._has_met_member = self._has_met_member or len(self.runtime.members()) > 1
         if not self._discovery.has_met_host and self.runtime.has_met_host:
             self._discovery.has_met_host = True
@@ -404,14 +441,14 @@ class ClusterRunner(Runner):
         else:
             self._on_event(event)
 
-    def _stir_unless_routine(self, changed: Member) -> None:
-        """Let discovery doze on if a worker has come or gone on a host that stays."""
+    def _report_change(self, changed: Member) -> None:
+        """Tell the maintenance thread what kind of news a member's change is."""
         me, before = self.runtime.me, self._hosts
         self._hosts = {m.host_id for m in self.runtime.members() if m.routable}
-        is_near = changed.host == me.host or changed.host_id == me.host_id
-        has_failed = changed.state in {State.SUSPECT, State.DEAD}
-        if is_near or has_failed or self._hosts != before:
-            self._discovery.stir()
+        if changed.host == me.host or changed.host_id == me.host_id:
+            self.maintenance.report(Event.NEIGHBOURS)
+        if changed.state in {State.SUSPECT, State.DEAD} or self._hosts != before:
+            self.maintenance.report(Event.HOSTS)
 
     @property
     def may_be_apart(self) -> bool:
@@ -443,11 +480,18 @@ class ClusterRunner(Runner):
         left = max(0.0, end - SOCKET_CLOSE_TIMEOUT - monotonic())
         self._driver.stop(min(left, self.leave_timeout))
         self.runtime.close()
-        looking = self._discovery.stop(timeout)
+        looking = self._stop_maintenance(timeout)
         ended = self._join(max(0.0, end - monotonic()))
         self._supersede_stores()
         self._handle.leave()
         return ended and looking
+
+    def _stop_maintenance(self, timeout: float) -> bool:
+        """Return False on timeout. The kernel then releases the directory's lock."""
+        self._discovery.stop_lookups(timeout)
+        if has_ended := self.maintenance.stop(timeout):
+            self._discovery.unregister()
+        return has_ended
 
     def _find_last_write(self) -> int:
         """Return the version of the store's latest write or invalidation."""

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Final
 from meshcache import native
 from meshcache.config import Config
 from meshcache.host.locks import SUPPORTED
+from meshcache.lifecycle.attached import Runner
 from meshcache.lifecycle.local import LocalRunner
 from meshcache.lifecycle.servers.workers import has_sub_interpreters
 from meshcache.logs import Logger
 from meshcache.model import ProcessKind
-from meshcache.runtime.runtime import EventCallback, Runner, StoreChanged
+from meshcache.runtime.runtime import EventCallback, StoreChanged
 from meshcache.transport.certificates import derive_identity
 
 if TYPE_CHECKING:

@@ -206,9 +206,11 @@ class Aliases:
             self._abandon(runtime, keys)
             if any_further and FURTHER_ARGUMENTS in memory.known.forms:
                 memory.guesses.add(Usage())
+                _doubted.add(self)
             raise
         if known is None:
             memory.guesses.add(known := memory.known)
+            _doubted.add(self)
         if any_further and FURTHER_ARGUMENTS in known.forms:
             yield from clear(region, runtime)
             return True
@@ -234,10 +236,12 @@ class Aliases:
             return
         memory = self._recall(runtime)
         memory.guesses.add(memory.known.add_signature(self._signature))
+        _doubted.add(self)
         try:
             aliases = self._list_aliases(keys, memory.known)
         except TooManyKeys:
             memory.guesses.add(Usage())
+            _doubted.add(self)
         else:
             if items := [Change(key, b"", 0) for key in aliases]:
                 abandon_writes(runtime, Verb.DELETE, items)
@@ -297,6 +301,7 @@ class Aliases:
         memory.is_registered = True
         # Another thread may have failed to add its form meanwhile.
         memory.is_in_doubt = not is_done or not wanted.covers(memory.known)
+        _doubted.add(self)
         if is_done:
             was_incomplete = stored.is_consulted and not stored.covers(remembered)
             if was_incomplete or not all(guess.covers(stored) for guess in guesses):
@@ -355,8 +360,22 @@ class Aliases:
 
 
 _instances: Final[WeakSet[Aliases]] = WeakSet()
+_doubted: Final[WeakSet[Aliases]] = WeakSet()
+"""Those that may be in doubt, so that an idle node need not ask all."""
 
 
 def list_aliases(runtime: Runtime) -> list[Aliases]:
     """Return the `Aliases` of the functions that have been used on a node."""
     return [each for each in [*_instances] if each.uses(runtime)]
+
+
+def has_doubts(runtime: Runtime) -> bool:
+    """Return whether a function has work left over on a node."""
+    if not _doubted:
+        return False
+    popped: list[Aliases] = []
+    with suppress(KeyError):  # Other threads may add to the set, or do the same.
+        popped.extend(_doubted.pop() for _ in range(len(_doubted)))
+    doubtful = [each for each in popped if each.is_in_doubt]
+    _doubted.update(doubtful)
+    return any(each.uses(runtime) for each in doubtful)

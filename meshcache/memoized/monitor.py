@@ -10,7 +10,7 @@ from meshcache.clock import monotonic
 from meshcache.lifecycle.attached import Attached
 from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.logs import Logger
-from meshcache.memoized.aliases import Aliases, list_aliases
+from meshcache.memoized.aliases import Aliases, has_doubts, list_aliases
 from meshcache.memoized.identity.splits import SplitMonitor
 from meshcache.model import Member
 from meshcache.operations.region import Region
@@ -43,9 +43,9 @@ class FunctionMonitor:
         """Return the names that differ from a live worker's, by function."""
         return self._splits.describe()
 
-    def has_retries(self) -> bool:
-        """Return whether the next `poll` has something to try again."""
-        return any(each.is_in_doubt for each in list_aliases(self._runtime))
+    def has_work(self) -> bool:
+        """Return whether the next `poll` has something to do."""
+        return monotonic() >= self._check_at or has_doubts(self._runtime)
 
     def poll(self, regions: Sequence[Attached]) -> None:
         """Start the checks that are due, without waiting for them."""

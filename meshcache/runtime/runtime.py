@@ -95,36 +95,6 @@ class EngineDriver(Protocol):
         """Call *post* with the engine."""
 
 
-class Runner(Protocol):
-    """Owns the threads and sockets behind a runtime, from start to shutdown."""
-
-    runtime: Runtime
-    on_housekeeping: Callable[[], None]
-    """Called periodically, if the store is shared with other processes."""
-    needs_housekeeping: Callable[[], bool]
-    """Returns whether that must be frequent for now. It must not block."""
-    has_sockets: bool
-    leave_timeout: float = NEVER
-
-    def begin_serving(self) -> None:
-        """Take keys, now that the process is known to serve."""
-        return
-
-    @property
-    def may_be_apart(self) -> bool:
-        """Whether this host is alone, perhaps only because DNS is behind."""
-        return False
-
-    def stats(self) -> dict[str, Any]:
-        """Return the runtime's counters, and those of the transport."""
-
-    def stop(self, timeout: float) -> bool:
-        """End the threads and leave the store; return False on timeout."""
-
-    def abandon_after_fork(self) -> None:
-        """Close inherited sockets in a forked child."""
-
-
 @final
 @dataclass(slots=True)
 class Outage:

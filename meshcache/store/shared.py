@@ -67,6 +67,7 @@ class Shared:
     """The shared part, in formatted memory. Thread-safe for reading."""
 
     __slots__ = (
+        "_known_floors",
         "cleared",
         "closures",
         "floors",
@@ -123,6 +124,7 @@ class Shared:
         self.unsent: Final = whole[8 * SharedHeader.UNSENT :][: at.UNSENT_COUNTS]
         self.generations: Final = words(at.GENERATIONS_AT, PARTITIONS)
         self.floors: Final = words(at.FLOORS_AT, PARTITIONS)
+        self._known_floors = b""
         self.removed: Final = words(at.REMOVED_AT, PARTITIONS)
         self.written: Final = words(at.WRITTEN_AT, PARTITIONS)
         self.history: Final = History(
@@ -313,7 +315,10 @@ class Shared:
 
     def read_floors(self) -> bytes:
         """Return the words of all partitions, 8 bytes each."""
-        return self.floors.tobytes()
+        # While they are unchanged, callers get one object, which compares at no cost.
+        if not (known := self._known_floors).startswith(self.floors):
+            self._known_floors = known = self.floors.tobytes()
+        return known
 
     # --- versions ----------------------------------------------------------------
 

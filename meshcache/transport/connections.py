@@ -496,6 +496,8 @@ class Connections:
 
     def has_closed_loop(self) -> bool:
         """Return whether a closed event loop has streams, which may hold leases."""
+        if not self._loops:
+            return False
         with self._lock:
             return any(ours and loop.is_closed() for loop, ours in self._loops.items())
 

@@ -20,6 +20,7 @@ import struct
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final, TypeAlias, final
 
 import zmq
@@ -49,6 +50,7 @@ MAX_PARTIAL_MESSAGES: Final = 16
 OVERHEAD_BYTES: Final = 1 << 20
 """An allowance for protocol traffic between two messages."""
 
+_get_partial: Final = attrgetter("partial")
 _INFO: Final = int(getattr(_socket, "TCP_INFO", 0))
 _COUNTS: Final = struct.Struct("=120xQQ")
 """Of Linux's `tcp_info`: the bytes that the other end has acknowledged, and sent."""
@@ -190,6 +192,8 @@ class Inflow:
                 _socket.IPPROTO_TCP, _INFO, _COUNTS.size
             )
             sent, received = _COUNTS.unpack(info)
+            if received == connection.since and connection.authenticated:
+                return  # Nothing has come since its last message.
             if received > connection.since + _find_allowance(connection):
                 _check_ports(connection)  # Only now, because that releases the GIL.
         except (OSError, struct.error):
@@ -213,7 +217,7 @@ class Inflow:
 
     def _enforce_total_limit(self) -> None:
         """Close the connections with the largest partial messages until all fit."""
-        partial = sum(connection.partial for connection in self._connections.values())
+        partial = sum(map(_get_partial, self._connections.values()))
         while partial > MAX_PARTIAL_MESSAGES * self._max_bytes:
             descriptor = max(
                 self._connections, key=lambda each: self._connections[each].partial

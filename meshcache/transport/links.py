@@ -76,8 +76,8 @@ class Links:
         self._sockets = sockets
         self.by_address: Final[dict[str, Link]] = {}
         self._by_socket: dict[object, Link] = {}
-        self._lost: list[str] = []
-        self._connected: dict[str, None] = {}
+        self.lost: list[str] = []
+        self.connected: dict[str, None] = {}
 
     def connect(self, address: str, endpoint: str, plane: Plane) -> Link | None:
         """Return the link to *address*; None, reported as lost, if none can be made."""
@@ -96,7 +96,7 @@ class Links:
                 address,
                 error,
             )
-            self._lost.append(address)
+            self.lost.append(address)
             return None
         sockets.traffic.links_opened += 1
         link = Link(address, endpoint, dealer, monitor, plane, monotonic(), keys)
@@ -215,23 +215,23 @@ class Links:
     def report_connected(self, link: Link) -> None:
         """Record that a process answers on *link*."""
         link.lost = False
-        self._connected[link.address] = None
+        self.connected[link.address] = None
 
     def report_lost(self, link: Link) -> None:
         """Record that *link* was refused or broke, once until it is made again."""
         if not link.lost:
             link.lost = True
-            self._lost.append(link.address)
-            self._connected.pop(link.address, None)
+            self.lost.append(link.address)
+            self.connected.pop(link.address, None)
 
     def pop_lost(self) -> list[str]:
         """Return the addresses that were lost since the last call."""
-        lost, self._lost = self._lost, []
+        lost, self.lost = self.lost, []
         return lost
 
     def pop_connected(self) -> list[str]:
         """Return the addresses that connected since the last call, and still are."""
-        connected, self._connected = self._connected, {}
+        connected, self.connected = self.connected, {}
         return list(connected)
 
     def close_idle(self, unused_since: float) -> None:

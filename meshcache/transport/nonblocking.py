@@ -67,10 +67,17 @@ def _load_library() -> ctypes.PyDLL | None:
     return library
 
 
+class _Again(zmq.Again):
+    """Ends every read of a socket, so it leaves out pyzmq's costly constructor."""
+
+    __init__ = Exception.__init__
+    errno, strerror = errno.EAGAIN, "no message can be passed now"
+
+
 def _check_errno() -> None:
     """Raise the error of a call to libzmq, unless a signal has interrupted it."""
     if (code := ctypes.get_errno()) != errno.EINTR:
-        raise zmq.Again if code == errno.EAGAIN else zmq.ZMQError(code)
+        raise _Again if code == errno.EAGAIN else zmq.ZMQError(code)
 
 
 def send_part(

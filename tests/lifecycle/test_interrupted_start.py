@@ -12,6 +12,7 @@ FILES = (
     "lifecycle/lifecycle.py",
     "lifecycle/member.py",
     "lifecycle/discovery.py",
+    "lifecycle/maintenance.py",
     "stores.py",
 )
 
@@ -21,12 +22,14 @@ class TimeLimit(BaseException):
 
 
 def count_threads():
-    names = {"meshcache-io", "meshcache-discovery"}
+    names = {"meshcache-io", "meshcache-maintenance"}
     return sum(thread.name in names for thread in threading.enumerate())
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+# Python drops an exception that arrives while the garbage collector runs a callback.
+@pytest.mark.filterwarnings("ignore:Exception ignored.*WeakSet")
 @pytest.mark.parametrize("sample", [10, pytest.param(1000, marks=pytest.mark.release)])
 def test_the_next_call_works_and_a_stop_leaves_nothing(tmp_path, until, sample):
     def create(name):

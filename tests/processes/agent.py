@@ -215,9 +215,10 @@ def watch() -> None:
     meshcache.node().subscribe(_see)
 
 
-def doze_for(seconds: float) -> None:
-    """Have the discovery thread sleep so long, once it has had no news."""
-    meshcache.node()._runner._discovery._max_sleep = seconds
+def run_only_urgent_tasks() -> None:
+    """Take the intervals out of the maintenance table, from each task's next run on."""
+    for row in meshcache.node()._runner.maintenance._table:
+        row.task = row.task._replace(every=float("inf"))
 
 
 def _see(change: meshcache.Changed) -> None:

@@ -262,7 +262,13 @@ class Ownership:
         shared = self._store.shared
         stranded, orphaned = self._ledger.find_stranded(), self._ledger.find_orphaned()
         unchecked = self._store.backups.unchecked.tobytes()
-        seen = shared.read_floors(), self.hosts(), stranded, orphaned, unchecked
+        seen = (
+            shared.read_floors(),
+            shared.encode_hosts(),
+            stranded,
+            orphaned,
+            unchecked,
+        )
         if seen == self._reviewed:
             return self._review
         owned, states = self._read_assignment(), States(shared.read_floors())

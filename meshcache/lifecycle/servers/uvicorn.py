@@ -56,6 +56,16 @@ def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
         module.signal = _Signals(signal, stop)
 
 
+def lacks_hook() -> bool:
+    """Return whether `stop_with_uvicorn` has yet to hook a uvicorn that needs it."""
+    module: Any = sys.modules.get("uvicorn.server")
+    if module is None or not isinstance(getattr(module, "signal", None), ModuleType):
+        return False
+    server = getattr(module, "Server", None)
+    is_old = hasattr(server, "install_signal_handlers")
+    return hasattr(server, "capture_signals") and not is_old
+
+
 def is_stopping() -> bool:
     """Return whether uvicorn has got a signal to stop."""
     signals = getattr(find_sigterm_receiver(), "_captured_signals", None)

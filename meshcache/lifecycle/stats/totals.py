@@ -41,8 +41,6 @@ IDENTITY_CACHE: Final = "meshcache.identities"
 """Workers compare their memoized functions in this cache. Figures leave it out."""
 
 PUBLISH_INTERVAL: Final = 1.0
-IDLE_PUBLISH_INTERVAL: Final = 5.0
-"""The interval grows to this while the process makes no calls."""
 
 MAX_CPU_SHARE: Final = 0.01
 """A process whose stats are costly to collect publishes less often than that."""
@@ -84,8 +82,7 @@ class TotalsPublisher:
         self._lock = ByteLock(handle.locks, LOCK_BYTE)
         self._take_sample: Callable[[], Sample] | None = take_sample
         self._published = _to_rows(take_sample())
-        self._used_at = monotonic()
-        self._due = self._used_at + PUBLISH_INTERVAL
+        self._due = monotonic() + PUBLISH_INTERVAL
 
     def publish_if_due(self) -> None:
         """Publish if `PUBLISH_INTERVAL` has passed."""
@@ -93,8 +90,7 @@ class TotalsPublisher:
             started = thread_time()
             self.publish()
             pause = (thread_time() - started) / MAX_CPU_SHARE
-            idle = min((monotonic() - self._used_at) / 2, IDLE_PUBLISH_INTERVAL)
-            self._due = monotonic() + max(PUBLISH_INTERVAL, pause, idle)
+            self._due = monotonic() + max(PUBLISH_INTERVAL, pause)
 
     def publish(self) -> bool:
         """Add the new counts. On failure, keep them for later and return False."""
@@ -103,15 +99,13 @@ class TotalsPublisher:
             return True
         try:
             metrics, caches = _to_rows(take_sample())
-        except Exception:  # noqa: BLE001 - must not end discovery or prevent a shutdown
+        except Exception:  # noqa: BLE001 - must not prevent a shutdown
             _log.debug("Cannot collect this process's counters", exc_info=True)
             return False
 
         def add() -> bool:
             self.file.metrics.add(_take_increase(metrics, self._published[0]))
-            self.file.caches.add(calls := _take_increase(caches, self._published[1]))
-            if calls:
-                self._used_at = monotonic()
+            self.file.caches.add(_take_increase(caches, self._published[1]))
             return True
 
         with _guard:

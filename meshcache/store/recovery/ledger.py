@@ -90,8 +90,9 @@ class ReplicationState:
 
     def _translate(self, table: bytes) -> bytes:
         """Return a byte of *table* for each partition's marks, which rarely change."""
-        marks, known = self._tenures.tobytes(), self._views.get(table)
-        if known is None or known[0] != marks:
+        known = self._views.get(table)
+        if known is None or not known[0].startswith(self._tenures):
+            marks = self._tenures.tobytes()
             self._views[table] = known = marks, marks.translate(table)
         return known[1]
 

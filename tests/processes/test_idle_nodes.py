@@ -6,20 +6,20 @@ import time
 
 import pytest
 
-from meshcache.lifecycle.discovery import DOZE_SECONDS
+from meshcache.lifecycle.maintenance import BACKOFF_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_a_sibling_is_known_to_be_dead_without_a_scan_or_a_probe(agents, rarely):
-    # Idle links close after a second, and the next scan is an hour away.
+    # Idle links close after a second, and no further scan is planned.
     settings = rarely | {"probe_interval": "60s", "link_idle": "1s"}
     first, second, third = everyone = agents.start(3, **settings)
     victim = second.ask("about")["node_id"]
     agents.watch(everyone)
     for agent in everyone:
-        agent.ask("doze_for", 3600)
-    time.sleep(DOZE_SECONDS + 2)
+        agent.ask("run_only_urgent_tasks")
+    time.sleep(1.5 * BACKOFF_SECONDS + 1)
 
     second.kill()
 
