@@ -16,7 +16,6 @@ from typing import Final
 from meshcache.config.runtime_dir import directory_path, is_secure
 from meshcache.host.discards import OTHER_KEY, count_entries
 from meshcache.host.files import map_existing
-from meshcache.host.projects import warned_stores
 from meshcache.host.stores import is_unused, remove_superseded_store
 from meshcache.logs import Logger
 from meshcache.store.layout import PAGE, SharedHeader
@@ -25,6 +24,8 @@ _LABEL_FILE: Final = "label"
 _PADDING: Final = "+"
 
 _log = Logger("meshcache.store")
+_warned_stores: set[Path] = set()
+"""The stores that this process has reported as another secret's."""
 
 
 def find_store(parent: Path, names: Sequence[str]) -> Path:
@@ -74,8 +75,8 @@ def supersede_other_secrets(
             needed = max(_read_word(other, SharedHeader.RANK), 1)
             if cluster != "default" and find_rank() >= needed:
                 remove_superseded_store(other, OTHER_KEY)
-            elif other not in warned_stores and is_unused(other):
-                warned_stores.add(other)
+            elif other not in _warned_stores and is_unused(other):
+                _warned_stores.add(other)
                 _warn_of_other_secret(other)
 
 

@@ -29,8 +29,8 @@ _ROOT_FILES: Final = (
 )
 
 _log = Logger("meshcache.store")
-warned_stores: set[Path] = set()
-"""The stores that this process has reported as another application's."""
+_warned_stores: set[Path] = set()
+"""The stores that this process has reported as another project's."""
 
 
 def find_project() -> Path | None:
@@ -74,8 +74,8 @@ def register_project(store_folder: Path, store_id: int) -> None:
             with os.fdopen(fd, "wb") as file:
                 file.write(bytes(project))
         others = sorted(set(store_folder.glob(f"{prefix}*")) - {own})
-        if others and store_folder not in warned_stores:
-            warned_stores.add(store_folder)
+        if others and store_folder not in _warned_stores:
+            _warned_stores.add(store_folder)
             _log.warning(
                 "the project in %r shares the cluster 'default' with the project in "
                 "%r, so caches of the same name return each other's values. Give each "
