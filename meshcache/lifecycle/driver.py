@@ -87,7 +87,8 @@ class Driver:
 
     Attributes:
         on_link_lost: called with the address of a link that broke; must not block.
-        on_timer: called with the time after the engine's timers; must not block.
+        on_timer: called with the time after the engine's timers, and after each check
+            of the event loops; must not block.
     """
 
     def __init__(
@@ -252,7 +253,9 @@ class Driver:
             self._store.watch(self._slot, self._port.number)
         if self._departed:
             self._close_links(now)
-        self._loops.check_stalls()
+        if self._loops.busy:
+            self._loops.check_stalls()
+            self.on_timer(now)
 
     def _handle_link_events(self) -> None:
         engine, transport = self._engine, self._transport

@@ -294,7 +294,8 @@ class ClusterRunner(Runner):
                 after=(far,),
                 is_urgent=lambda: any(map(has_cap, handle.store.headers)),
             ),
-            "resize the store": Task(self._resize_store, after=(near,)),
+            # A lingering store is resized only once the other hosts are back.
+            "resize the store": Task(self._resize_store, after=(near, far)),
             "allow growth": Task(
                 self._allowance.renew, is_urgent=self._allowance.is_outdated
             ),
@@ -313,9 +314,9 @@ class ClusterRunner(Runner):
         }
 
     def _scan_directory(self) -> None:
-        if self._discovery.scan():
+        if has_changed := self._discovery.scan():
             self.maintenance.report(Event.NEIGHBOURS)
-        if self._lacks_link():
+        if has_changed or self._lacks_link():
             self._driver.post(self._link_to_sibling)
 
     def _lacks_link(self) -> bool:
@@ -323,8 +324,7 @@ class ClusterRunner(Runner):
         return sibling is not None and not self._transport.keeps_link(sibling)
 
     def _link_to_sibling(self, _engine: Engine, _now: float) -> list[Effect]:
-        if (sibling := self._discovery.next_sibling) is not None:
-            self._transport.keep_link(sibling)
+        self._transport.keep_link(self._discovery.next_sibling)
         return []
 
     def _remove_other_stores(self) -> None:

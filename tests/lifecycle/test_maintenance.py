@@ -17,6 +17,7 @@ from meshcache.engine.effects import Changed
 from meshcache.lifecycle import lifecycle, maintenance, member, wallclock
 from meshcache.lifecycle.maintenance import Event, Maintenance, Task
 from meshcache.lifecycle.servers import rq
+from meshcache.memoized.aliases import list_aliases
 from meshcache.model import State
 
 
@@ -211,3 +212,57 @@ def test_a_worker_that_comes_or_goes_on_another_machine_is_no_event(node, monkey
 
     near, far = Event.NEIGHBOURS, Event.HOSTS
     assert [(there, far), (sibling, near), (dead, far)] == events
+
+
+@pytest.mark.slow
+def test_the_link_to_the_last_sibling_closes_after_it_has_left(
+    make_pair, monkeypatch, until
+):
+    stays, leaves = make_pair(link_idle="1s")
+    links, discovery = stays._runner._transport._links, leaves._runner._discovery
+    address, unregister = leaves._runtime.me.address, discovery.unregister
+    until(lambda: stays._runner._transport.keeps_link(address))
+    first = links.by_address[address]
+    # A busy process announces its leave well before it is out of the directory.
+    monkeypatch.setattr(discovery, "unregister", lambda: None)
+    leaves.stop()
+    until(lambda: links.by_address.get(address, first) is not first)
+
+    unregister()
+
+    until(lambda: address not in links.by_address)
+
+
+@pytest.mark.slow
+def test_conditions_are_checked_between_heartbeats_during_an_async_load(
+    node, monkeypatch, until
+):
+    driver, checks = node._runner._driver, []
+
+    async def load():
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "_find_deadline", lambda: NEVER)
+            patch.setattr(driver, "on_timer", checks.append)
+            await asyncio.to_thread(until, lambda: len(checks) > 1)
+        return "page"
+
+    cache = meshcache.Cache("pages", node=node)
+    assert "page" == asyncio.run(cache.aget_or_load("home", load))
+
+
+def test_an_abandoned_invalidation_is_urgent_until_it_is_checked(node, until):
+    @node.cache("numbers").memoize()
+    def double(number):
+        return 2 * number
+
+    node._runner.maintenance.stop(5.0)
+    double(1)
+    (aliases,), monitor = list_aliases(node._runtime), node._monitor
+    key, _ = aliases._region.locate_key(node._runtime, (1,))
+    assert not monitor.has_work()
+
+    aliases._abandon(node._runtime, [key])
+
+    until(monitor.has_work)
+    monitor.poll([])
+    until(lambda: not monitor.has_work())
