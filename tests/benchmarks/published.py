@@ -16,6 +16,9 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+LIGHT_SITE = (
+    "bench_busiest_hour.py --together --caches backups redis --worker sync --page-ms 5"
+)
 COMMANDS = {
     "hosts": "bench_hosts.py traffic --plot docs/images/write-share.svg",
     "shops": "../../demos/shops/run.py --seconds 3",
@@ -25,6 +28,11 @@ COMMANDS = {
     "backups": "bench_backups.py",
     "busiest_hour": "bench_busiest_hour.py --plot docs/images/busiest-hour.svg",
     "round_trips": "bench_busiest_hour.py --round-trip-ms 0.7 --rates 45 60 90",
+    "ordinary_load": f"{LIGHT_SITE} --cores 1 --rates 20 20 20 --round-trip-ms 0.5"
+    " --warm-up 15 --seconds 20",
+    "lasting_workers": f"{LIGHT_SITE} --rates 120 120 120 --warm-up 15 --seconds 15",
+    "recycled_workers": f"{LIGHT_SITE} --rates 120 --max-requests 1000"
+    " --warm-up 50 --seconds 220",
     "client_side": "bench_client_side.py --seconds 2.5",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",

@@ -56,9 +56,14 @@ class Site:
         return self.lab.network.prefix(host)
 
     def _spawn(self, host: int, *command: str, **variables: str) -> int:
+        return self._start_process(host, [*self._get_prefix(host), *command], variables)
+
+    def _start_process(
+        self, host: int, command: list[str], variables: dict[str, str]
+    ) -> int:
         with (self._logs / f"host-{host}.log").open("a") as log:
             process = subprocess.Popen(
-                [*self._get_prefix(host), *command],
+                command,
                 env=self._environment | variables,
                 cwd=self.lab.folder,
                 stdin=subprocess.DEVNULL,

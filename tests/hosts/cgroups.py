@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 __all__ = ["CpuGroup", "why_no_limits"]
@@ -76,6 +77,19 @@ class CpuGroup:
         else:
             self._write("cpu.cfs_period_us", PERIOD_MICROSECONDS)
             self._write("cpu.cfs_quota_us", quota or -1)
+
+    def list_pids(self) -> list[int]:
+        """Return the ids of the group's processes."""
+        return [*map(int, (self._folder / "cgroup.procs").read_text().split())]
+
+    def read_cpu_seconds(self) -> float:
+        """Return the CPU time of its processes, and of their children that ended."""
+        ticks = 0
+        for pid in self.list_pids():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
+                ticks += sum(map(int, fields.split()[11:15]))  # utime to cstime.
+        return ticks / os.sysconf("SC_CLK_TCK")
 
     def close(self) -> None:
         """Remove the group, as soon as its last process has exited."""

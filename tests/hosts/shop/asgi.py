@@ -59,21 +59,24 @@ async def has_failed(write):
 
 @application.get("/rush/page")
 async def page(request: Request):
-    session, loaded = request.cookies["sessionid"], []
+    report, session = rush.Report(), request.cookies["sessionid"]
 
     async def load_fragment():
-        loaded.append(await asyncio.sleep(rush.LOAD_SECONDS, rush.FRAGMENT))
-        return loaded[-1]
+        with report.count_load():
+            return await asyncio.sleep(rush.LOAD_SECONDS, rush.FRAGMENT)
 
-    version = await cache.aget(session)
-    failed_writes = int(await has_failed(cache.aincr(f"pages:{session}")))
-    for name in request.query_params.getlist("fragment"):
-        assert rush.FRAGMENT == await cache.aget_or_load(name, load_fragment)
+    names = request.query_params.getlist("fragment")
+    with report.time_cache_calls():
+        report.version = version = await cache.aget(session)
+        report.failed_writes += await has_failed(cache.aincr(f"pages:{session}"))
+        for name in names:
+            assert rush.FRAGMENT == await cache.aget_or_load(name, load_fragment)
     await asyncio.sleep(rush.QUERY_SECONDS)
     rush.render_page()
     if version and "save" in request.query_params:
-        failed_writes += await has_failed(cache.aset(session, version + 1))
-    return {"version": version, "loads": len(loaded), "failed_writes": failed_writes}
+        with report.time_cache_calls():
+            report.failed_writes += await has_failed(cache.aset(session, version + 1))
+    return vars(report)
 
 
 @application.get("/rush/fill")

@@ -15,27 +15,30 @@ SESSION_KEYS = [KEY_PREFIX + session for session in rush.SESSIONS]
 
 
 def page(request):
-    version, loads, failed_writes = request.session.get("version"), 0, 0
+    report, session = rush.Report(), request.session
 
     def load_fragment():
-        nonlocal loads
-        loads += 1
-        time.sleep(rush.LOAD_SECONDS)
+        with report.count_load():
+            time.sleep(rush.LOAD_SECONDS)
         return rush.FRAGMENT
 
-    try:
-        cache.incr(f"pages:{request.COOKIES['sessionid']}", ignore_key_check=True)
-    except ValueError:
-        failed_writes += 1
-    for name in request.GET.getlist("fragment"):
-        assert rush.FRAGMENT == cache.get_or_set(name, load_fragment, rush.TTL)
+    names = request.GET.getlist("fragment")
+    with report.time_cache_calls():
+        report.version = session.get("version")
+        try:
+            cache.incr(f"pages:{request.COOKIES['sessionid']}", ignore_key_check=True)
+        except ValueError:
+            report.failed_writes += 1
+        for name in names:
+            assert rush.FRAGMENT == cache.get_or_set(name, load_fragment, rush.TTL)
     time.sleep(rush.QUERY_SECONDS)
     rush.render_page()
-    if version and "save" in request.GET:
-        request.session["version"] = version + 1
-    return JsonResponse(
-        {"version": version, "loads": loads, "failed_writes": failed_writes}
-    )
+    if report.version and "save" in request.GET:
+        session["version"] = report.version + 1
+        with report.time_cache_calls():
+            session.save()
+        session.modified = False  # Or the middleware would save it again.
+    return JsonResponse(vars(report))
 
 
 def fill(_request):
@@ -53,4 +56,4 @@ def count(_request):
     )
 
 
-urlpatterns = [path(view.__name__, view) for view in (page, fill, count)]
+urlpatterns = [path(f"rush/{view.__name__}", view) for view in (page, fill, count)]

@@ -167,7 +167,7 @@ urlpatterns = [
     path("raise-price/<int:pk>", raise_price),
     path("page/<int:number>", page),
     path("health", health),
-    path("rush/", include("tests.hosts.shop.rush_views")),
+    path("", include("tests.hosts.shop.rush_views")),
     *(
         path(view.__name__, view)
         for view in (login, logout, account, ready, status, diagnose, fill, audit)

@@ -5,7 +5,8 @@ overwrite, a tag and a clear. Running this module creates the database.
 
 `SHOP_SESSIONS` names another session engine. With `SHOP_SENTINELS`, the caches are in
 the Redis that the Sentinels at those addresses watch, and with `SHOP_REDIS` in the one
-at that URL.
+at that URL. The latter has only the pages of the busiest hour, so that its workers do
+not pay for importing meshcache.
 """
 
 from __future__ import annotations
@@ -15,14 +16,15 @@ import os
 import django
 from django.conf import settings
 
+REDIS = os.environ.get("SHOP_REDIS")
 SENTINELS = [each.split(":") for each in os.environ.get("SHOP_SENTINELS", "").split()]
 SESSIONS = os.environ.get("SHOP_SESSIONS", "cached_db")
 
 
 def describe_cache(name):
-    if url := os.environ.get("SHOP_REDIS"):
+    if REDIS:
         backend = "django_redis.cache.RedisCache"
-        return {"BACKEND": backend, "LOCATION": url, "KEY_PREFIX": name}
+        return {"BACKEND": backend, "LOCATION": REDIS, "KEY_PREFIX": name}
     if not SENTINELS:
         return {"BACKEND": "meshcache.integrations.django.MeshCache", "LOCATION": name}
     return {
@@ -43,10 +45,10 @@ def describe_cache(name):
 settings.configure(
     SECRET_KEY="the key of the fault run",
     ALLOWED_HOSTS=["*"],
-    ROOT_URLCONF="tests.hosts.shop.views",
+    ROOT_URLCONF="tests.hosts.shop." + ("rush_views" if REDIS else "views"),
     INSTALLED_APPS=[
         *(f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")),
-        "meshcache",
+        *(() if REDIS else ["meshcache"]),
     ],
     MIDDLEWARE=[
         "django.contrib.sessions.middleware.SessionMiddleware",
