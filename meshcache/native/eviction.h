@@ -225,9 +225,12 @@ should_compact_ahead(entries *self, uint64_t wanted, double now)
     uint64_t unused = ring[SIZE] - (ring[HEAD] - ring[TAIL]);
     if (unused >= smaller(ring[SIZE] / FREE_PART + wanted, ring[SIZE]))
         return 0;
-    refresh_survey(self, now);
-    uint64_t dead = self->words[WORD_GARBAGE] + self->words[WORD_HIDDEN];
-    return dead > ring[SIZE] / AHEAD_GARBAGE_PART && dead + unused > ring[SIZE] / SPARE_PART;
+    uint64_t enough = ring[SIZE] / AHEAD_GARBAGE_PART;
+    if (enough + unused < ring[SIZE] / SPARE_PART)
+        enough = ring[SIZE] / SPARE_PART - unused;
+    if (self->words[WORD_GARBAGE] <= enough)
+        refresh_survey(self, now);
+    return self->words[WORD_GARBAGE] + self->words[WORD_HIDDEN] > enough;
 }
 
 /* Do one write's share of compaction; return 0 or a RESERVE code. */

@@ -70,6 +70,9 @@ sample_dead_bytes(const entries *self, double now)
 {
     uint64_t spacing = sample_spacing(self);
     uint64_t dead = 0;
+    for (uint64_t point = 0; point < SAMPLE_POINTS; point++)
+        if (ring_samples(self)[point] < self->end)
+            __builtin_prefetch(self->units + UNIT * (size_t)ring_samples(self)[point]);
     for (uint64_t point = 0; point < SAMPLE_POINTS; point++) {
         uint32_t offset = ring_samples(self)[point];
         const uint8_t *key = NULL;
@@ -81,8 +84,8 @@ sample_dead_bytes(const entries *self, double now)
             continue;
         uint64_t hashed = hash_of(key, length);
         uint64_t version = 0;
-        dead += entries_pointing(self, hashed, offset) >= 0 &&
-                !entries_lives(self, offset, key, length, hashed, now, &version);
+        dead += !entries_lives(self, offset, key, length, hashed, now, &version) &&
+                entries_pointing(self, hashed, offset) >= 0;
     }
     return dead * spacing;
 }

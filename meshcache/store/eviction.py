@@ -309,9 +309,10 @@ class Allocator:
         free = whole - (head - tail)
         if free >= min(whole // _FREE_PART + wanted, whole):
             return False
-        self._refresh_survey(now)
-        dead = self._words[Words.GARBAGE] + self._words[Words.HIDDEN]
-        return dead > max(whole // _AHEAD_GARBAGE_PART, whole // _SPARE_PART - free)
+        enough = max(whole // _AHEAD_GARBAGE_PART, whole // _SPARE_PART - free)
+        if self._words[Words.GARBAGE] <= enough:  # Otherwise no survey is needed.
+            self._refresh_survey(now)
+        return self._words[Words.GARBAGE] + self._words[Words.HIDDEN] > enough
 
     def _free_small_ring(self, wanted: int, now: float) -> int:
         small = self._small

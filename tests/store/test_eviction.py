@@ -147,6 +147,16 @@ def test_a_bulk_load_outlasts_large_entries_that_expire_at_once(make, size):
     assert 240 * max(b - a for a, b in it.pairwise(moved)) < 17 * size
 
 
+def test_overwrites_need_no_survey_to_find_their_garbage(make):
+    bench = make(4_000_000)
+    for _ in range(100):
+        fill(bench, b"large", 2, bytes(50_000))
+
+    words = header(bench)
+    assert words[MAIN + Ring.TAIL] > 2 * words[MAIN + Ring.SIZE]
+    assert words[Words.SURVEY_CREDIT] >= 100 * 2 * 50_000
+
+
 def test_one_sweep_step_removes_a_bounded_number_of_entries(bench):
     fill(bench, b"c", 600, b"")
     for partition in range(PARTITIONS):
