@@ -11,6 +11,9 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
 
 #if defined(__BYTE_ORDER__) && __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
 #error "written for little-endian machines; on others meshcache runs in Python"
@@ -163,12 +166,23 @@ xxh_to_240(const uint8_t *in, size_t size, uint64_t seed)
 static inline void
 xxh_stripe(uint64_t *lanes, const uint8_t *in, const uint8_t *secret)
 {
+#ifdef __SSE2__ /* GCC does not find the multiplication of 32-bit halves by itself. */
+    for (size_t lane = 0; lane < XXH_LANES; lane += 2) {
+        __m128i words = _mm_loadu_si128((const void *)(in + 8 * lane));
+        __m128i keys = _mm_xor_si128(words, _mm_loadu_si128((const void *)(secret + 8 * lane)));
+        __m128i product = _mm_mul_epu32(keys, _mm_shuffle_epi32(keys, _MM_SHUFFLE(2, 3, 0, 1)));
+        __m128i added = _mm_add_epi64(product, _mm_shuffle_epi32(words, _MM_SHUFFLE(1, 0, 3, 2)));
+        void *pair = lanes + lane;
+        _mm_storeu_si128(pair, _mm_add_epi64(_mm_loadu_si128(pair), added));
+    }
+#else
     for (size_t lane = 0; lane < XXH_LANES; lane++) {
         uint64_t word = xxh_u64(in + 8 * lane);
         uint64_t key = word ^ xxh_u64(secret + 8 * lane);
         lanes[lane ^ 1] += word;
         lanes[lane] += (uint32_t)key * (key >> 32);
     }
+#endif
 }
 
 static inline __attribute__((always_inline)) uint64_t
