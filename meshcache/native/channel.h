@@ -6,6 +6,7 @@
 #include <Python.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -20,6 +21,7 @@
 
 enum { FRAME_HEAD = 4, RECORD = 1 << 14, CHUNK = 1 << 15, KEPT = 1 << 16 };
 enum { LARGE_FRAME = 1 << 18, PULLED_CHUNKS = 32 };
+enum { TLS_OVERHEAD = 128 }; /* What encryption adds to KEPT bytes. */
 enum { SPARE = 1 << 12 }; /* Bytes of room that stay with an idle connection. */
 
 /* Bytes that are put in at the end and taken from the front. */
@@ -36,7 +38,8 @@ typedef struct {
     const char *reason; /* OpenSSL's static text for the last TLS failure, or NULL. */
     char open;
     SSL *tls;
-    BIO *in, *out;
+    const char *raw; /* During `channel_pull_chunk`, the bytes that TLS has yet to read. */
+    int raw_size;
     PyObject *context;
     size_t most;
     uint64_t route; /* What a lease that is lent by it bears: see desk.h. */
@@ -85,6 +88,56 @@ queue_take(queue *from, size_t size)
     }
 }
 
+/* --- a BIO on the channel's own buffers, which saves a copy in each direction ------- */
+
+static int
+bio_read(BIO *bio, char *to, int size)
+{
+    channel *self = openssl.BIO_get_data(bio);
+    if (!self->raw_size) {
+        openssl.BIO_set_flags(bio, BIO_RETRY_READ);
+        return -1;
+    }
+    openssl.BIO_clear_flags(bio, BIO_RETRY_READ);
+    size = size < self->raw_size ? size : self->raw_size;
+    memcpy(to, self->raw, (size_t)size);
+    self->raw += size;
+    self->raw_size -= size;
+    return size;
+}
+
+static int
+bio_write(BIO *bio, const char *from, int size)
+{
+    channel *self = openssl.BIO_get_data(bio);
+    openssl.BIO_clear_flags(bio, BIO_RETRY_READ);
+    char *to = queue_room(&self->left, (size_t)size);
+    if (!to)
+        return -1;
+    memcpy(to, from, (size_t)size);
+    self->left.end += (size_t)size;
+    return size;
+}
+
+static long
+bio_control(BIO *bio, int command, long number, void *pointer)
+{
+    (void)bio, (void)number, (void)pointer;
+    return command == BIO_FLUSH;
+}
+
+static void *bio_method;
+
+static void
+bio_create_method(void)
+{
+    if (!(bio_method = openssl.BIO_meth_new(BIO_SOURCE_SINK, "meshcache")))
+        return;
+    openssl.BIO_meth_set_read(bio_method, bio_read);
+    openssl.BIO_meth_set_write(bio_method, bio_write);
+    openssl.BIO_meth_set_ctrl(bio_method, bio_control);
+}
+
 /* --- sending: 0, or -1 and errno -------------------------------------------------- */
 
 /* On macOS, `send` waits in spite of MSG_DONTWAIT unless the socket is non-blocking. */
@@ -129,36 +182,16 @@ channel_broken(channel *self)
     return -1;
 }
 
-/* Have what TLS has to say sent next. */
-static int
-channel_drain(channel *self)
-{
-    size_t size;
-    while ((size = openssl.BIO_ctrl_pending(self->out))) {
-        char *to = queue_room(&self->left, size);
-        int part = to ? openssl.BIO_read(self->out, to, (int)size) : -1;
-        if (part <= 0)
-            return -1;
-        self->left.end += (size_t)part;
-    }
-    return 0;
-}
-
-/* Have bytes sent next. TLS keeps the room that it once had, so it gets them in parts. */
+/* Have bytes sent next. */
 static int
 channel_encrypt(channel *self, const char *from, size_t size)
 {
-    while (size) {
-        int part = size > KEPT ? KEPT : (int)size;
-        openssl.ERR_clear_error();
-        if (openssl.SSL_write(self->tls, from, part) != part)
-            return channel_broken(self);
-        if (channel_drain(self) < 0)
-            return -1;
-        from += part;
-        size -= (size_t)part;
-    }
-    return 0;
+    if (!size)
+        return 0;
+    if (!queue_room(&self->left, size + TLS_OVERHEAD * (size / KEPT + 1)))
+        return -1;
+    openssl.ERR_clear_error();
+    return openssl.SSL_write(self->tls, from, (int)size) == (int)size ? 0 : channel_broken(self);
 }
 
 /* Have the first SIZE bytes of a frame of TOTAL sent next. What fits into one record with
@@ -221,13 +254,10 @@ channel_shake(channel *self)
     else if (openssl.SSL_get_error(self->tls, code) != SSL_WANT_READ) {
         channel_broken(self);
         /* Send the alert, so that the peer can log the reason too. */
-        if (!channel_drain(self))
-            channel_push(self, MSG_DONTWAIT, NULL, 0);
+        channel_push(self, MSG_DONTWAIT, NULL, 0);
         errno = EPROTO;
         return -1;
     }
-    if (channel_drain(self) < 0)
-        return -1;
     return channel_push(self, MSG_DONTWAIT, NULL, 0) < 0 && errno != EAGAIN ? -1 : 0;
 }
 
@@ -241,7 +271,7 @@ channel_lacking(const channel *self)
 static int
 channel_decrypt(channel *self)
 {
-    while (openssl.BIO_ctrl_pending(self->in) || openssl.SSL_pending(self->tls)) {
+    while (self->raw_size || openssl.SSL_pending(self->tls)) {
         size_t lacking = channel_lacking(self);
         char *to = lacking ? PyBytes_AS_STRING(self->large) + self->filled
                            : queue_room(&self->came, RECORD);
@@ -276,11 +306,14 @@ channel_pull_chunk(channel *self, int flags)
         self->came.end += (size_t)size;
         return 0;
     }
-    if (openssl.BIO_write(self->in, raw, (int)size) != size)
-        return channel_broken(self);
-    if (!self->open && channel_shake(self) < 0)
-        return -1;
-    return self->open ? channel_decrypt(self) : 0;
+    self->raw = raw;
+    self->raw_size = (int)size;
+    int code = self->open ? 0 : channel_shake(self);
+    if (!code && self->open)
+        code = channel_decrypt(self);
+    self->raw = NULL;
+    self->raw_size = 0;
+    return code;
 }
 
 /* Whether an authenticated peer is in the middle of sending a large frame. */
@@ -528,12 +561,15 @@ channel_set_up(channel *self, int fd, SSL_CTX *context, size_t most, int server)
     self->open = !context;
     if (!context)
         return 0;
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    pthread_once(&once, bio_create_method);
     self->tls = openssl.SSL_new(context);
-    self->in = openssl.BIO_new(openssl.BIO_s_mem());
-    self->out = openssl.BIO_new(openssl.BIO_s_mem());
-    if (!self->tls || !self->in || !self->out)
+    BIO *bio = self->tls && bio_method ? openssl.BIO_new(bio_method) : NULL;
+    if (!bio)
         return -1;
-    openssl.SSL_set_bio(self->tls, self->in, self->out);
+    openssl.BIO_set_data(bio, self);
+    openssl.BIO_set_init(bio, 1);
+    openssl.SSL_set_bio(self->tls, bio, bio);
     (server ? openssl.SSL_set_accept_state : openssl.SSL_set_connect_state)(self->tls);
     return 0;
 }
@@ -562,13 +598,8 @@ channel_new(PyTypeObject *type, PyObject *arguments, PyObject *names)
 static void
 channel_free_parts(channel *self)
 {
-    if (self->tls && self->in && self->out)
+    if (self->tls)
         openssl.SSL_free(self->tls); /* And what it reads and writes. */
-    else if (self->tls || self->in || self->out) {
-        openssl.SSL_free(self->tls);
-        openssl.BIO_free(self->in);
-        openssl.BIO_free(self->out);
-    }
     free(self->came.start);
     free(self->left.start);
 }

@@ -35,12 +35,16 @@ typedef struct bio_st BIO;
     X(int, SSL_write, (SSL *, const void *, int))                                      \
     X(int, SSL_pending, (const SSL *))                                                 \
     X(int, SSL_get_error, (const SSL *, int))                                          \
-    X(const void *, BIO_s_mem, (void))                                                 \
+    X(void *, BIO_meth_new, (int, const char *))                                       \
+    X(int, BIO_meth_set_read, (void *, int (*)(BIO *, char *, int)))                   \
+    X(int, BIO_meth_set_write, (void *, int (*)(BIO *, const char *, int)))            \
+    X(int, BIO_meth_set_ctrl, (void *, long (*)(BIO *, int, long, void *)))            \
     X(BIO *, BIO_new, (const void *))                                                  \
-    X(int, BIO_free, (BIO *))                                                          \
-    X(int, BIO_read, (BIO *, void *, int))                                             \
-    X(int, BIO_write, (BIO *, const void *, int))                                      \
-    X(size_t, BIO_ctrl_pending, (BIO *))                                               \
+    X(void, BIO_set_init, (BIO *, int))                                                \
+    X(void, BIO_set_data, (BIO *, void *))                                             \
+    X(void *, BIO_get_data, (BIO *))                                                   \
+    X(void, BIO_set_flags, (BIO *, int))                                               \
+    X(void, BIO_clear_flags, (BIO *, int))                                             \
     X(unsigned long, ERR_peek_last_error, (void))                                      \
     X(const char *, ERR_reason_error_string, (unsigned long))                          \
     X(void, ERR_clear_error, (void))
@@ -67,6 +71,9 @@ enum {
     SSL_SET_LEAST_VERSION = 123,
     SSL_RELEASE_BUFFERS = 0x10,
     SSL_1_3 = 0x0304,
+    BIO_SOURCE_SINK = 0x0400,
+    BIO_RETRY_READ = 1 | 8,
+    BIO_FLUSH = 11,
 };
 
 /* Find it in a file or its dependencies; for an empty path, in this program. */

@@ -196,3 +196,36 @@ def test_large_encrypted_frames_arrive_whole_between_small_ones(make, sockets, f
     sender.join()
 
     assert (frames, 0) == (received, server.begun)
+
+
+@pytest.mark.parametrize("step", [1, 7, 4096])
+def test_a_handshake_and_frames_arrive_however_they_are_split(make, sockets, step):
+    near, far = socket.socketpair()
+    frames, received = [b"a", b"", bytes(range(200))], []
+    with near, far:
+        far.setblocking(False)
+        near.setblocking(False)
+        sockets[1].setblocking(False)
+        caller = Channel(far, KEY, 999, server=False)
+        server = make(sockets[0], KEY, 999, server=True)
+
+        def relay() -> None:
+            with suppress(BlockingIOError):
+                while sockets[1].send(near.recv(step)):
+                    frame = server.take(1)
+                    while frame is not None:
+                        received.append(frame)
+                        frame = server.next()
+            with suppress(BlockingIOError):
+                near.send(sockets[1].recv(1 << 16))
+
+        for _ in range(3):
+            relay()
+            with suppress(BlockingIOError):
+                caller.shake()
+                break
+        for frame in frames:  # They follow the end of the handshake at once.
+            caller.send(frame, 1)
+        relay()
+
+    assert frames == received
