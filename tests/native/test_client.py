@@ -323,6 +323,26 @@ def test_both_paths_agree_for_further_seeds(seed):
     compare(seed, 800, fault_share=seed % 3 / 20, replicas=int(seed % 5 == 0))
 
 
+@pytest.mark.slow
+def test_a_batch_with_local_keys_is_compiled_and_reaches_its_backups():
+    with Cluster(1, compiled=True, replicas=1) as cluster:
+        cluster.world.simulator.advance(5)
+        cluster.enter(cluster.seats[0])
+        cache = cluster.world.cache(cluster.seat, "plain")
+        stores = [cluster.world.runtime(seat).store for seat in cluster.seats]
+        located = [cache.region.locate_key(None, key) for key in KEYS]
+        assert {True, False} == {stores[0].holds(hashed) for _, hashed in located}
+        cache.set_many(dict.fromkeys(KEYS, 1))
+        cluster.built.clear()
+
+        assert [] == cache.set_many(dict.fromkeys(KEYS, 2))
+
+        assert 1 == cluster.built["write"]
+        for key, _ in located:
+            entries = (store.get_any_state(key, 0.0) for store in stores)
+            assert [b"\2", b"\2"] == [entry.value for entry in entries if entry]
+
+
 @pytest.fixture
 def warm():
     """A compiled cluster that has connected its hosts, and the first host's runtime."""
