@@ -46,6 +46,7 @@ class HeldRole:
         self._context = context
         self._shared = shared
         self._peers = cluster.peers
+        self._router = cluster.router
         self._role = role
         self._seconds = TERM_SECONDS[role]
         self._me = _shorten(context.me.node_id)
@@ -63,6 +64,8 @@ class HeldRole:
     @property
     def is_vacant(self) -> bool:
         """Whether this node could take the role now."""
+        if self._role is Role.BACKUP and self._router.list_unmet():
+            return False  # It could not tell those hosts that it skips a backup.
         return not (self.is_held or self._context.leaving or self._read_other_holder())
 
     def _read_other_holder(self) -> int:

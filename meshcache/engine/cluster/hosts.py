@@ -14,7 +14,7 @@ from typing import Final, final
 from meshcache.clock import version_at
 from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.cluster.peers import Peers
-from meshcache.engine.cluster.router import Router
+from meshcache.engine.cluster.router import MEETING_SECONDS, Router
 from meshcache.engine.cluster.standby import Standby
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
@@ -29,9 +29,6 @@ DISCOVERY_POLL_INTERVAL: Final = 0.02
 RETRY_DELAY: Final = 1.0
 UNSEEN_HOST_TIMEOUT: Final = 10.0
 """Seconds after which a new node drops a listed host that it has never met."""
-
-MEETING_SECONDS: Final = 3.0
-"""For so long, a node that joins a running host leaves it to others to drop a host."""
 
 SIBLING_LAG: Final = 2.0
 """Seconds by which a node may learn later than its siblings that a host has left."""

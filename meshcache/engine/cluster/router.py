@@ -30,6 +30,9 @@ STEP_PAUSE: Final = 0.002, 0.012
 A step blocks its process for a millisecond, and siblings must not all block at once.
 """
 
+MEETING_SECONDS: Final = 3.0
+"""For so long, a node that joins a running host judges no host that it has not met."""
+
 
 def _limit_owners(members: Iterable[Member]) -> list[Member]:
     """Return those of the hosts that a store can list. The others work as clients."""
@@ -65,7 +68,8 @@ class Router:
         self._peers = peers
         self._placement = placement
         self._swim = swim
-        self._stale, self._is_new = False, self._ownership.opened
+        self._stale = False
+        self._is_new = self._has_joined_running_host = self._ownership.opened
         self.table = placement.update([context.me])
         owners = self.table.host_ids
         self.routes = Routes(owners, owners, set(), context.me.host_id)
@@ -96,6 +100,18 @@ class Router:
     def has_heard_of(self, store: int) -> bool:
         """Return whether this node knows a member of a host, in any state."""
         return any(member.store == store for member in self._swim.members())
+
+    def list_unmet(self) -> list[int]:
+        """Return the living hosts in the store that this new node has yet to meet.
+
+        Its callers use the store at once, before a sibling has named the members.
+        """
+        age = self._context.count_waited(self._context.started_at)
+        if age >= MEETING_SECONDS or not self._has_joined_running_host:
+            return []
+        met = {self._context.me.host_id, *self._peers.host_ids}
+        living = self._store.backups.list_living()
+        return [store for store in living if host_id_of(store) not in met]
 
     def avoid(self, peer: Peer) -> None:
         """Send no new requests to an unresponsive peer.

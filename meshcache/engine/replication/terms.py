@@ -40,7 +40,7 @@ from meshcache.model import host_id_of
 from meshcache.store.backups import HostRow, Lag
 from meshcache.store.partitions import pack, unpack
 from meshcache.store.store import StoreSteps
-from meshcache.wire.messages import Reason, Refused
+from meshcache.wire.messages import Data, Reason, Refused
 from meshcache.wire.outgoing import Route
 from meshcache.wire.replication import (
     Acknowledged,
@@ -56,6 +56,8 @@ RELAPSE_SECONDS: Final = 2.0
 
 MESSAGE_BYTES: Final = 64_000
 RETRY_DELAY: Final = 0.02
+
+_EXIT_REASONS: Final = Reason.LEAVING, Reason.WRONG_EPOCH
 
 Done: TypeAlias = Callable[[bool], object]
 
@@ -90,6 +92,7 @@ class Terms:
         self._ledger = manager.recovery.ledger
         self._hosts = cluster.hosts
         self._peers = cluster.peers
+        self._router = cluster.router
         self._calls = cluster.calls
         self._silences = cluster.silences
         self._upstreams = cluster.upstreams
@@ -322,20 +325,43 @@ class Terms:
                 self.skip(store, partial(gather.put, index))
 
         for index, (store, keys) in enumerate(batches):
-            peer = self._peers.choose(host_id_of(store))
             request = partial(
                 RemoveEntries,
                 may_be_restored=may_be_restored,
                 keys=keys,
                 versions=tuple(map(versions.__getitem__, keys)),
             )
-            if peer is None:
-                finish(index, Loss.GONE)
-            else:
-                self._calls.request(
-                    peer, request, partial(finish, index), avoided_too=True
-                )
+            self._ask_host(store, request, partial(finish, index))
         gather.put(len(batches), None)
+
+    def _ask_host(
+        self,
+        store: int,
+        request: Callable[[int, int], Data],
+        done: Callable[[Answer | Loss], None],
+    ) -> None:
+        """Send a request to a host, and again if a worker has only come or gone."""
+        context, host_id = self._context, host_id_of(store)
+        until = context.now + context.config.request_timeout
+
+        def send(previous: Peer | None) -> None:
+            if (peer := self._peers.choose(host_id, previous)) is None:
+                check(None, Loss.GONE)
+            else:
+                on_answer = partial(check, peer)
+                self._calls.request(peer, request, on_answer, avoided_too=True)
+
+        def check(peer: Peer | None, answer: Answer | Loss) -> None:
+            is_gone = answer is Loss.GONE or (
+                isinstance(answer, Refused) and answer.reason in _EXIT_REASONS
+            )
+            has_worker = context.now < until and self._peers.find_usable(host_id)
+            if is_gone and (has_worker or store in self._router.list_unmet()):
+                context.timers.at(context.now + RETRY_DELAY, lambda _now: send(peer))
+            else:
+                done(answer)
+
+        send(None)
 
     # --- a writer ----------------------------------------------------------------
 
@@ -400,7 +426,7 @@ class Terms:
             if not is_accepted:
                 context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
                 self._hosts.reconcile()
-            elif message.silent in {0, store.shared.host}:
+            elif message.silent in {0, store.shared.host, *self._router.list_unmet()}:
                 reply(False)
             else:
                 self._silences.try_host(message.silent, self._patience, reply)
