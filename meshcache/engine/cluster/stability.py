@@ -5,9 +5,10 @@ in doubt, that the hosts have stayed the same, and that no partition is moving. 
 store records that, for the callers and the data port. The host would then be a witness
 for any other (`engine.replication.witnesses`), and lets callers back up their loads.
 
-A *node* is idle if its host is stable, it has no unfinished work, and no member has
-changed for `IDLE_DELAY`. The checks that are only a safety net then run at every tenth
-heartbeat. Lateness ends neither state, or an overloaded node would have more to do.
+A *node* is idle if it has had no such doubt and no unfinished work for `IDLE_DELAY`.
+The checks that are only a safety net then run at every tenth heartbeat, and at each
+change of a member. Lateness ends neither state, or an overloaded node would have more
+to do. Nor does a worker or a job that comes or goes: on a large site, one always does.
 """
 
 from __future__ import annotations
@@ -59,8 +60,10 @@ class Stability:
         self.skips_checks = False
 
     def record_change(self, member: Member) -> None:
-        """Note that a member has changed. A recycled worker leaves the host stable."""
-        self._news_at = self._context.now
+        """Note that a member has changed."""
+        has_owned = member.weight or member.incarnation
+        if has_owned and member.store not in self._hosts:  # Its host comes or goes.
+            self._news_at = self._context.now
         is_known = member.store in self._hosts or not member.weight
         if member.state in {State.SUSPECT, State.DEAD} or (
             member.state is State.ALIVE and not (is_known and member.backs_up_loads)

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
+from meshcache.codec.keys import full_key
+from meshcache.engine.cluster.hosts import Hosts
+from meshcache.engine.cluster.router import MEETING_SECONDS
+from meshcache.engine.cluster.stability import IDLE_DELAY, STABLE_DELAY
 from meshcache.model import State
+from meshcache.store.shared import Role
 from meshcache.wire.messages import Gossip
+from meshcache.wire.replication import AnnounceTerm
 from tests.engine.calls import KEYS, OLD, bind, call, count_messages, settle
 
 pytestmark = pytest.mark.slow
@@ -101,3 +109,134 @@ def test_a_new_worker_takes_over_from_a_host_that_stops_just_as_they_meet(world,
 
     settle(mesh)
     assert OLD == call(mesh, "host-0", "aget_many", KEYS)
+
+
+@pytest.fixture
+def site(world):
+    """Three hosts of two workers, with backups. A new worker has no seeds yet."""
+    mesh = world(replicas=1)
+    mesh.start(6, hosts=3)
+    mesh.simulator.advance(4.0)
+    call(mesh, "host-0", "aset_many", OLD)
+    mesh.discover, mesh.find_each_other = mesh.find_each_other, lambda: None
+    return mesh
+
+
+def find_key(mesh):
+    """Return a key of host-0 with its backup on host-1, and its full form."""
+    keys = ((key, full_key(b"c\0", key)[0]) for key in KEYS)
+    owned = (pair for pair in keys if mesh.host_of(pair[1]) == "host-0")
+    return next(pair for pair in owned if read_version(mesh, "host-1", pair[1]))
+
+
+def read_version(mesh, host, key):
+    now = mesh._now(mesh.simulator.seats[mesh.node_on(host)])
+    entry = mesh.places[host].store.get_any_state(key, now)
+    return entry.version if entry else None
+
+
+def list_terms(mesh):
+    """Return each host's term, which every skip raises."""
+    return [place.store.backups.term for place in mesh.places.values()]
+
+
+@pytest.mark.parametrize("delay", [0.0, 2.5])
+@pytest.mark.parametrize("is_job", [False, True])
+def test_the_first_write_of_a_new_process_waits_for_its_backup(site, is_job, delay):
+    (key, full), terms = find_key(site), list_terms(site)
+    site.lazy_hosts = {"host-0"} if is_job else set()
+    new, sibling = site.add_worker("host-0"), site.simulator.seats[0].machine.me
+    # It can ask either sibling for a skip, but knows no other host.
+    for member in (sibling, site.simulator.seats[3].machine.me):
+        new.machine._cluster.peers.update(member)
+    site.simulator.after(delay, site.discover)
+
+    site.do(new.index, bind(site, "aset", key, "new"))
+
+    assert read_version(site, "host-0", full) == read_version(site, "host-1", full)
+    assert terms == list_terms(site)
+
+
+def test_a_new_worker_gives_up_a_backup_host_that_it_never_meets(site):
+    (key, _), began = find_key(site), site.simulator.now
+    new = site.add_worker("host-0")
+    for index in (0, 3, 1, 2, 4, 5):
+        site.simulator.crash(index)
+
+    site.do(new.index, bind(site, "aset", key, "new"))
+
+    assert site.simulator.now - began < MEETING_SECONDS + site.config.request_timeout
+
+
+def test_a_new_worker_skips_no_backup_behind_the_back_of_a_third_host(site):
+    key, _ = find_key(site)
+    owner, backup, third = (site.places[f"host-{n}"].store for n in range(3))
+    term, new = owner.backups.term, site.add_worker("host-0")
+    site.stop_host("host-1")
+    new.machine.silences.mark(backup.shared.host, site._now(new), is_silent=True)
+    for index in (0, 3):
+        site.simulator.pause(index, 2.0)
+    owner.shared.write_role(Role.BACKUP, 0, 0.0)  # The sender has just left.
+    site.simulator.after(0.2, site.discover)
+
+    site.do(new.index, bind(site, "aset", key, "new"))
+
+    assert term < owner.backups.term == third.backups.find_row(owner.shared.host).term
+
+
+def test_a_new_worker_does_not_accuse_a_host_that_it_has_yet_to_meet(site):
+    owner, backup = (site.places[f"host-{n}"].store for n in range(2))
+    new = site.add_worker("host-2")
+    question = AnnounceTerm(
+        1,
+        new.machine.me.epoch,
+        store=owner.shared.host,
+        term=owner.backups.term + 1,
+        is_current=True,
+        silent=backup.shared.host,
+        has_failed=False,
+        first_term=owner.backups.first_term,
+    )
+
+    (reply,) = new.machine.receive(question, "", site._now(new))
+
+    assert not reply.message.has_failed
+
+
+@pytest.mark.parametrize("event", ["leave", "crash", "start"])
+def test_the_removal_of_an_engine_reaches_a_backup_while_workers_change(site, event):
+    (_, full), terms, simulator = find_key(site), list_terms(site), site.simulator
+    seat = simulator.seats[0]
+    if event == "start":
+        seat = site.add_worker("host-0")
+        simulator.after(0.2, site.discover)
+    else:
+        chosen = seat.machine._cluster.peers.choose(
+            simulator.seats[1].machine.me.host_id
+        )
+        (worker,) = (s for s in simulator.seats if s.address == chosen.member.address)
+        getattr(simulator, event)(worker.index)
+    versions, done = {full: read_version(site, "host-0", full) + 1}, []
+
+    site._apply(seat, seat.machine.tick(site._now(seat)))
+    seat.machine._replication.terms.remove_entries(versions, lambda: done.append(1))
+    site._apply(seat, seat.machine._pop_effects())
+    simulator.advance_until(lambda: done, within=2.0)
+
+    assert None is read_version(site, "host-1", full)
+    assert terms == list_terms(site)
+
+
+def test_a_recycled_worker_leaves_the_other_nodes_idle(site, monkeypatch):
+    site.simulator.advance(STABLE_DELAY + IDLE_DELAY)
+    site.simulator.leave(0)
+    site.simulator.advance(1.0)
+    new, checks = site.add_worker("host-0"), Counter()
+    site.discover()
+    site.simulator.advance(1.0)
+    monkeypatch.setattr(Hosts, "reconcile", lambda hosts: checks.update([hosts]))
+
+    site.simulator.advance(IDLE_DELAY)
+
+    del checks[new.machine._cluster.hosts]
+    assert [1] * 5 == [*checks.values()]
