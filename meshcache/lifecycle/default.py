@@ -11,7 +11,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import fields
 from typing import Any, Final, Unpack, final
 
@@ -32,6 +32,7 @@ from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
 from meshcache.lifecycle.servers.workers import (
     IsServing,
     has_network_settings,
+    is_preloading,
     warn_of_abrupt_stop,
     watch_server,
     watcher,
@@ -40,6 +41,7 @@ from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
 from meshcache.runtime.loading.loaders import Loader
 from meshcache.threads import CooperativeLock, start_greenlet
+from meshcache.transport.keys import ClusterKey
 from meshcache.wire.messages import LoaderName
 
 _log = Logger("meshcache.node")
@@ -111,9 +113,19 @@ def start(**settings: Unpack[Keywords]) -> Lifecycle:
 
 def start_with_worker() -> None:
     """Have the default node start once this process, or each of its workers, serves."""
+    if not _default.has_caches and is_preloading():
+        _derive_keys()
     _default.has_caches = True
     if not watcher.is_running:
         watch_server(_start_when_serving, is_forked=False)
+
+
+@hide_locals
+def _derive_keys() -> None:
+    """Run scrypt once for all workers, which inherit its results."""
+    with suppress(ConfigError, DeprecationWarning):  # Each worker reports these.
+        if (config := find_config()) is not None and config.secret is not None:
+            ClusterKey(config)
 
 
 def _start_when_serving(is_serving: IsServing) -> None:

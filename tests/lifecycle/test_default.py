@@ -8,6 +8,7 @@ import meshcache
 from meshcache import Cache, ConfigError, NodeState
 from meshcache.hashing import strip_variant
 from meshcache.lifecycle.default import _default, _start_in_worker
+from meshcache.transport.keys import derive_key
 
 
 @pytest.fixture(autouse=True)
@@ -41,6 +42,34 @@ def test_a_worker_warns_of_an_invalid_setting(monkeypatch, caplog, until):
     _start_in_worker()
 
     until(lambda: "plenty" in caplog.text)
+
+
+def create_cache_in(module, monkeypatch):
+    """Create a process's first cache, called from that module of a server."""
+    monkeypatch.setattr(_default, "has_caches", False)
+    derive_key.cache_clear()
+    exec("Cache('c')", {"__name__": module, "Cache": Cache})
+
+
+@pytest.mark.parametrize(("module", "keys"), [("gunicorn.arbiter", 1), ("script", 0)])
+def test_only_a_preloading_master_derives_the_key_early(monkeypatch, module, keys):
+    monkeypatch.setenv("MESHCACHE_SECRET", "a secret that is long enough for this")
+
+    create_cache_in(module, monkeypatch)
+
+    assert keys == derive_key.cache_info().misses
+    assert None is _default.node
+    meshcache.start()
+    assert 1 == derive_key.cache_info().misses
+
+
+def test_a_preloading_master_leaves_an_invalid_setting_to_its_workers(monkeypatch):
+    monkeypatch.setenv("MESHCACHE_MAX_BYTES", "plenty")
+
+    create_cache_in("gunicorn.arbiter", monkeypatch)
+
+    with pytest.raises(ConfigError, match="plenty"):
+        meshcache.start()
 
 
 def test_getting_the_default_node_does_not_start_it():

@@ -132,6 +132,12 @@ def is_loading_worker() -> bool:
     return bool(is_known) or is_in(calls, *_PHASES[_Phase.LOADING])
 
 
+def is_preloading() -> bool:
+    """Return whether a server's master is loading the application, before it forks."""
+    phase = _find_phase(list_own_calls(), by_port=False)
+    return phase is _Phase.SUPERVISING or uwsgi.find_worker() == 0
+
+
 def is_in_server() -> bool:
     """Return whether this process is a server's worker, or its master."""
     calls = list_calls()
