@@ -10,6 +10,7 @@ import pytest
 from meshcache.clock import NEVER, version_at
 from meshcache.codec.keys import full_key
 from meshcache.engine import ops
+from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.partitions.ownership import NO_HOST, Ownership
 from meshcache.engine.replication import backup_sender, promotion, source
 from meshcache.engine.replication.backup_sender import BackupSender
@@ -232,7 +233,7 @@ def test_a_third_host_learns_that_a_backup_has_missed_a_write(mesh, key):
 
 def test_a_backup_that_cannot_be_told_of_a_removal_is_skipped(mesh, key, monkeypatch):
     terms, skipped = get_engine(mesh, "host-1")._replication.terms, []
-    monkeypatch.setattr(terms, "_peers", SimpleNamespace(choose=lambda _: None))
+    monkeypatch.setattr(terms, "_peers", Peers())
     monkeypatch.setattr(terms, "skip", lambda store, _: skipped.append(store))
 
     terms.remove_entries({encode(key): 1})
