@@ -1,7 +1,10 @@
 """The standing costs of embedding meshcache, beside those of redis-py.
 
-Hosts are network namespaces, with `preset=lan`, backups and several workers. As many
-workers as one host has use a Redis on a further host. Needs root and iproute2.
+Hosts are network namespaces, with `preset=lan`, backups and several workers. Four
+more workers use a Redis on a further host. Needs root and iproute2.
+
+The oldest worker of a host is replaced, as by `--max-requests`. A young one would cost
+less, because it sends no backups and no other host has chosen it for its requests.
 
     python tests/benchmarks/bench_footprint.py [--quick] [--json] [--hosts 3]
         [--workers 4] [--seconds 20] [--rounds 5]
@@ -29,6 +32,8 @@ from tests.processes.namespaces import why_not
 WORKER = Path(__file__).with_name("footprint_worker.py")
 # A node watches the members that have its hostname more closely than the others.
 NAMED = "unshare", "--uts", "sh", "-ec", 'hostname "$0"; exec "$@"'
+SETTLING_PERIODS = 3
+"""The links that only the start has needed stay open for `link_idle`, 30 s."""
 Process = subprocess.Popen[str]
 
 
@@ -74,9 +79,10 @@ class Site:
         self, stack: ExitStack, lab: Lab, hosts: list[int], redis: str
     ) -> None:
         self._stack, self._lab, self._redis = stack, lab, redis
-        self.workers = [self._start(host, len(hosts)) for host in hosts]
-        self.others = self.workers[hosts.count(1) :]
-        for worker in self.workers:
+        workers = [self._start(host, len(hosts)) for host in hosts]
+        self.siblings = workers[: hosts.count(1)]
+        self.others = workers[hosts.count(1) :]
+        for worker in workers:
             hear(worker)
 
     def _start(self, host: int, members: int) -> Process:
@@ -84,10 +90,16 @@ class Site:
         command = [*NAMED, f"host-{host}", sys.executable, str(WORKER), str(members)]
         return launch(self._stack, [*self._lab.network.prefix(host), *command], env)
 
+    def _ask(self, command: str) -> list[dict[str, float]]:
+        for worker in self.siblings + self.others:
+            print(command, file=worker.stdin, flush=True)
+        return [*map(hear, self.siblings + self.others)]
+
+    def keep_connected(self) -> None:
+        self._ask("connect")
+
     def measure_memory(self) -> float:
-        for worker in self.workers:
-            print(file=worker.stdin, flush=True)
-        return median(hear(worker)["memory"] for worker in self.workers)
+        return median(facts["memory"] for facts in self._ask("memory"))
 
     def run_job(self) -> tuple[float, float]:
         """Return the CPU time of a job's import, and the time from there to its end."""
@@ -95,34 +107,63 @@ class Site:
         job.wait()
         return 1000 * facts["import"], 1000 * (time.monotonic() - facts["began"])
 
-    def recycle(self, idle: Usage, seconds: float) -> tuple[float, float]:
-        """Replace a worker; return what that adds to each worker of another host."""
-        before = read_usage(self.others)
-        self.workers[0].communicate()
-        self.workers[0] = self._start(1, len(self.workers))
-        hear(self.workers[0])
-        time.sleep(seconds)
-        used = measure_since(before, self.others)
-        share = used.at / idle.at
-        return used.cpu_ms - share * idle.cpu_ms, used.wakeups - share * idle.wakeups
+    def replace_oldest(self) -> None:
+        self.siblings.pop(0).communicate()
+        self.siblings.append(self._start(1, 1))
+        hear(self.siblings[-1])
+
+
+class Period(NamedTuple):
+    """What the workers that stayed have used, on the first host and on the others."""
+
+    sibling: Usage
+    other: Usage
+
+
+def measure_period(
+    sites: list[Site], seconds: float, *, recycles: bool = False
+) -> list[Period]:
+    for site in sites:
+        site.keep_connected()
+    groups = [(site.siblings[1:], site.others) for site in sites]
+    before = [[*map(read_usage, each)] for each in groups]
+    for site in sites if recycles else ():
+        site.replace_oldest()
+    time.sleep(seconds)
+    pairs = zip(before, groups, strict=True)
+    return [Period(*map(measure_since, *pair)) for pair in pairs]
+
+
+def subtract_idle(periods: list[Usage], idle: Usage) -> Usage:
+    """Return what an average period has used beyond an idle one of its length."""
+    used = Usage(*map(mean, zip(*periods, strict=True)))
+    return Usage(*(a - b * used.at / idle.at for a, b in zip(used, idle, strict=True)))
+
+
+def describe(site: Site, idle: Usage, periods: list[Period]) -> dict[str, float]:
+    sibling = subtract_idle([each.sibling for each in periods], idle)
+    other = subtract_idle([each.other for each in periods], idle)
+    total = sibling.cpu_ms * (len(site.siblings) - 1) + other.cpu_ms * len(site.others)
+    return {
+        "idle worker, ms of CPU a second": idle.cpu_ms / idle.at,
+        "idle worker, wake-ups a second": idle.wakeups / idle.at,
+        "recycled worker, ms of CPU in each other": other.cpu_ms,
+        "recycled worker, wake-ups in each other": other.wakeups,
+        "recycled worker, ms of CPU in each sibling": sibling.cpu_ms,
+        "recycled worker, ms of CPU in all that stay": total,
+    }
 
 
 def compare(sites: list[Site], seconds: float, rounds: int) -> dict[str, list[float]]:
-    time.sleep(seconds)
-    before = [read_usage(site.others) for site in sites]
-    time.sleep(seconds)
-    idle = [measure_since(u, s.others) for u, s in zip(before, sites, strict=True)]
-    rows = {
-        "idle worker, ms of CPU a second": [u.cpu_ms / u.at for u in idle],
-        "idle worker, wake-ups a second": [u.wakeups / u.at for u in idle],
-    }
-    costs = [
-        [site.recycle(usage, seconds / 5) for _ in range(rounds)]
-        for site, usage in zip(sites, idle, strict=True)
+    for _ in range(SETTLING_PERIODS):
+        measure_period(sites, seconds)
+    idle = measure_period(sites, seconds)
+    periods = [measure_period(sites, seconds, recycles=True) for _ in range(rounds)]
+    columns = [
+        describe(site, idle[n].other, [each[n] for each in periods])
+        for n, site in enumerate(sites)
     ]
-    for n, unit in enumerate(["ms of CPU", "wake-ups"]):
-        means = [mean(cost[n] for cost in each) for each in costs]
-        rows[f"recycled worker, {unit} in each other"] = means
+    rows = {name: [column[name] for column in columns] for name in columns[0]}
     rows["private memory of a worker, MB"] = [site.measure_memory() for site in sites]
     jobs = [*zip(*([s.run_job() for s in sites] for _ in range(rounds)), strict=True)]
     for n, name in enumerate(["import, ms of CPU", "job: import, read and exit, ms"]):
@@ -144,7 +185,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[float]]:
         hosts = sorted([*range(1, last)] * options.workers)
         sites = [
             Site(stack, lab, hosts, ""),
-            Site(stack, lab, [1] + [2] * (options.workers - 1), redis),
+            Site(stack, lab, [1, 1, 2, 2], redis),
         ]
         return compare(sites, options.seconds, options.rounds)
 
@@ -155,7 +196,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--hosts", type=int, default=3, help="at least 2")
     parser.add_argument("--workers", type=int, default=4, help="at least 2 a host")
-    parser.add_argument("--seconds", type=float, default=20.0, help="of idleness")
+    parser.add_argument("--seconds", type=float, default=20.0, help="of each period")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     if reason := why_not():

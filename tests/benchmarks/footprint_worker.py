@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 
 # Web frameworks import these anyway, so neither library pays for them.
@@ -44,12 +45,18 @@ def main() -> None:
         print(json.dumps(facts))
         return
     if not server:
-        import_module("meshcache").start().wait_ready(members - 1, timeout=120)
+        node = import_module("meshcache").start()
+        if members > 1:  # This asks every member, which a recycled worker does not do.
+            node.wait_ready(members - 1, timeout=120)
     if read("page:0") is None:
         for number in range(50):
             write(f"page:{number}", "x" * 2000)
-    print("{}", flush=True)
-    for _ in sys.stdin:
+    for command in chain(["connect\n"], sys.stdin):
+        if command == "connect\n":
+            for _ in range(20):  # These reach every host.
+                read(os.urandom(8).hex())
+            print("{}", flush=True)
+            continue
         assert all(read(f"page:{number}") for number in range(50))
         print(json.dumps({"memory": read_private_mb() - before}), flush=True)
 
