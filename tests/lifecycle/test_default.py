@@ -63,6 +63,16 @@ def test_only_a_preloading_master_derives_the_key_early(monkeypatch, module, key
     assert 1 == derive_key.cache_info().misses
 
 
+def test_a_loading_worker_derives_no_key_before_its_settings_are_known(monkeypatch):
+    monkeypatch.setenv("MESHCACHE_SECRET", "a secret that is long enough for this")
+    worker = {"__name__": "gunicorn.workers.base"}
+    exec("def load_wsgi(load): load()", worker)
+
+    worker["load_wsgi"](lambda: create_cache_in("gunicorn.util", monkeypatch))
+
+    assert 0 == derive_key.cache_info().misses
+
+
 def test_a_preloading_master_leaves_an_invalid_setting_to_its_workers(monkeypatch):
     monkeypatch.setenv("MESHCACHE_MAX_BYTES", "plenty")
 

@@ -135,7 +135,8 @@ def is_loading_worker() -> bool:
 def is_preloading() -> bool:
     """Return whether a server's master is loading the application, before it forks."""
     phase = _find_phase(list_own_calls(), by_port=False)
-    return phase is _Phase.SUPERVISING or uwsgi.find_worker() == 0
+    is_master = phase is _Phase.SUPERVISING and not is_loading_worker()
+    return is_master or uwsgi.find_worker() == 0
 
 
 def is_in_server() -> bool:
