@@ -70,6 +70,7 @@ class Router:
         self._swim = swim
         self._stale = False
         self._is_new = self._has_joined_running_host = self._ownership.opened
+        self._met = {context.me.host_id}
         self.table = placement.update([context.me])
         owners = self.table.host_ids
         self.routes = Routes(owners, owners, set(), context.me.host_id)
@@ -101,15 +102,19 @@ class Router:
         """Return whether this node knows a member of a host, in any state."""
         return any(member.store == store for member in self._swim.members())
 
+    @property
+    def _is_meeting(self) -> bool:
+        age = self._context.count_waited(self._context.started_at)
+        return self._has_joined_running_host and age < MEETING_SECONDS
+
     def list_unmet(self) -> list[int]:
         """Return the living hosts in the store that this new node has yet to meet.
 
         Its callers use the store at once, before a sibling has named the members.
         """
-        age = self._context.count_waited(self._context.started_at)
-        if age >= MEETING_SECONDS or not self._has_joined_running_host:
+        if not self._is_meeting:
             return []
-        met = {self._context.me.host_id, *self._peers.host_ids}
+        met = self._met.union(self._peers.host_ids)
         living = self._store.backups.list_living()
         return [store for store in living if host_id_of(store) not in met]
 
@@ -178,6 +183,8 @@ class Router:
 
     def on_members_changed(self) -> None:
         """Recompute the table over several turns; the old one applies until then."""
+        if self._is_meeting:
+            self._met.update(self._peers.host_ids)
         self._stale = True
         if not self.recomputing:
             self.recomputing = True

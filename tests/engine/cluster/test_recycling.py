@@ -168,6 +168,21 @@ def test_a_new_worker_gives_up_a_backup_host_that_it_never_meets(site):
     assert site.simulator.now - began < MEETING_SECONDS + site.config.request_timeout
 
 
+def test_a_new_worker_does_not_wait_for_a_backup_host_that_it_saw_leave(site):
+    (key, _), simulator = find_key(site), site.simulator
+    new = site.add_worker("host-0")
+    site.discover()
+    simulator.advance(0.3)
+    for index in (0, 3, 1, 4):  # No older sibling is left to record the loss.
+        simulator.leave(index)
+        simulator.advance(0.1)
+    began = simulator.now
+
+    assert site.do(new.index, bind(site, "aset", key, "new"))
+
+    assert simulator.now - began < site.config.request_timeout / 2
+
+
 def test_a_new_worker_skips_no_backup_behind_the_back_of_a_third_host(site):
     key, _ = find_key(site)
     owner, backup, third = (site.places[f"host-{n}"].store for n in range(3))
