@@ -13,10 +13,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import fields
+from pathlib import Path
 from typing import Any, Final, Unpack, final
 
 from meshcache.config import Config, Keywords
 from meshcache.config.config import disabled, preset_values
+from meshcache.config.environment import PREFIX, read_variable
 from meshcache.config.setting import Setting
 from meshcache.config.timers import (
     LONE_START_DELAY,
@@ -43,6 +45,10 @@ from meshcache.runtime.loading.loaders import Loader
 from meshcache.threads import CooperativeLock, start_greenlet
 from meshcache.transport.keys import ClusterKey
 from meshcache.wire.messages import LoaderName
+
+_KEY_VARIABLES: Final = {
+    PREFIX + name for name in ("CLUSTER", "SECRET", "SECRET_FILE", "ACCEPTED_SECRETS")
+}
 
 _log = Logger("meshcache.node")
 
@@ -122,9 +128,18 @@ def start_with_worker() -> None:
 
 @hide_locals
 def _derive_keys() -> None:
-    """Run scrypt once for all workers, which inherit its results."""
-    with suppress(ConfigError, DeprecationWarning):  # Each worker reports these.
-        if (config := find_config()) is not None and config.secret is not None:
+    """Run scrypt once for all workers, which inherit its results.
+
+    Reading the other settings would log their one-time warnings too early: the
+    application may yet add settings, or configure its logging.
+    """
+    environ = {name: os.environ.get(name, "") for name in _KEY_VARIABLES}
+    with suppress(ConfigError, OSError, UnicodeError):  # Each worker reports these.
+        path = read_variable(environ, "secret_file")
+        if path and not Path(path).is_file():  # A pipe can be read only once.
+            return
+        config = Config.load(environ) if _default.node is None else _default.node.config
+        if config.secret is not None and not disabled(os.environ):
             ClusterKey(config)
 
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 import meshcache
 from meshcache import Cache, ConfigError, NodeState
+from meshcache.config.notices import log_notice
 from meshcache.hashing import strip_variant
 from meshcache.lifecycle.default import _default, _start_in_worker
+from meshcache.logs import finish_logs
 from meshcache.transport.keys import derive_key
 
 
@@ -74,12 +78,48 @@ def test_a_loading_worker_derives_no_key_before_its_settings_are_known(monkeypat
 
 
 def test_a_preloading_master_leaves_an_invalid_setting_to_its_workers(monkeypatch):
-    monkeypatch.setenv("MESHCACHE_MAX_BYTES", "plenty")
+    monkeypatch.setenv("MESHCACHE_CLUSTER", "a/b")
 
     create_cache_in("gunicorn.arbiter", monkeypatch)
 
-    with pytest.raises(ConfigError, match="plenty"):
+    with pytest.raises(ConfigError, match="slash"):
         meshcache.start()
+
+
+def test_a_preloading_master_survives_a_secret_that_is_not_text(monkeypatch):
+    monkeypatch.setenv("MESHCACHE_SECRET", "a secret with the stray byte \udcff")
+
+    create_cache_in("gunicorn.arbiter", monkeypatch)
+
+    assert 0 == derive_key.cache_info().currsize
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_preloading_master_leaves_warnings_to_its_workers(
+    monkeypatch, caplog, replicas
+):
+    monkeypatch.setenv("MESHCACHE_WITNESS_TIMEOUT", "7s")
+    log_notice.cache_clear()
+
+    create_cache_in("gunicorn.arbiter", monkeypatch)
+
+    finish_logs()
+    assert not caplog.text
+    meshcache.start(replicas=replicas)
+    finish_logs()
+    assert (not replicas) is ("has no effect" in caplog.text)
+
+
+def test_a_preloading_master_leaves_a_secret_in_its_pipe(monkeypatch):
+    secret, (reader, writer) = "a secret that is long enough for this", os.pipe()
+    os.write(writer, secret.encode())
+    os.close(writer)
+    monkeypatch.setenv("MESHCACHE_SECRET_FILE", f"/dev/fd/{reader}")
+
+    with os.fdopen(reader):
+        create_cache_in("celery.bin.celery", monkeypatch)
+
+        assert secret == meshcache.start().config.secret
 
 
 def test_getting_the_default_node_does_not_start_it():
