@@ -2,7 +2,7 @@
 
 The plain backends know no Redis. So a process with a plain backend leaves the mark
 `ALONE`, and looks for the mark `STAGE`, which the stages keep while Redis answers. It
-does so once, in the background.
+does so in the background, until the mark's host has answered.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from meshcache.logs import Logger
 from meshcache.operations.reads import read
 from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
-from meshcache.operations.writes import write_one
+from meshcache.operations.writes import write, write_one
+from meshcache.results import Unreached
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Change, Verb
+from meshcache.wire.messages import Change, Verb, When
 
 __all__: list[str] = []
 
@@ -32,9 +33,14 @@ migrating: Final[set[str]] = set()
 _log = Logger("meshcache.migration")
 
 
+def _open_marks(region: Region) -> Region:
+    # While the default node stops, asking for it would create another one.
+    return open_internal_region(lambda: region.node)
+
+
 def write_mark(region: Region, runtime: Runtime, kind: str, text: str = "") -> None:
     """Set a mark of a cache, or remove it if *text* is empty."""
-    marks = open_internal_region(region.node)
+    marks = _open_marks(region)
     key, _ = marks.locate_key(runtime, f"{kind}:{region.name}")
     item = Change(key, text.encode(), _MARK_MS if kind == STAGE else NO_EXPIRY)
     run(runtime, write_one(marks, runtime, Verb.SET if text else Verb.DELETE, item))
@@ -42,7 +48,7 @@ def write_mark(region: Region, runtime: Runtime, kind: str, text: str = "") -> N
 
 def read_mark(region: Region, runtime: Runtime, kind: str) -> str:
     """Return the text of a mark, which is empty if there is none."""
-    marks = open_internal_region(region.node)
+    marks = _open_marks(region)
     mark = run(runtime, read(marks, runtime, f"{kind}:{region.name}"))
     return "" if mark is None else str(mark.value.decode(errors="replace"))
 
@@ -51,8 +57,13 @@ def check_stage(region: Region, runtime: Runtime) -> None:
     """Mark a cache that this process has in no stage; log an error if Redis answers."""
     if region.name in migrating:
         return
-    write_mark(region, runtime, ALONE, "yes")
-    if stage := read_mark(region, runtime, STAGE):
+    marks = _open_marks(region)
+    key, _ = marks.locate_key(runtime, f"{ALONE}:{region.name}")
+    # A plain set that fails would delete the mark of an earlier process.
+    item = Change(key, b"yes", NO_EXPIRY, when=When.NOTHING)
+    if isinstance(run(runtime, write(marks, runtime, Verb.SET, [item]))[0], Unreached):
+        region.check = check_stage
+    elif stage := read_mark(region, runtime, STAGE):
         _log.log(
             logging.ERROR,
             "cache %r uses meshcache alone, but other processes were in %.20r just "

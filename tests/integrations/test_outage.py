@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -23,7 +24,7 @@ import sqlalchemy as sa
 from dogpile.cache.api import NO_VALUE
 from sqlalchemy import orm
 
-from meshcache.integrations import cachelib, django, dogpile, litestar
+from meshcache.integrations import cachelib, django, dogpile, litestar, stage_marks
 from meshcache.integrations.sqlalchemy import depends_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -129,3 +130,40 @@ def test_no_add_succeeds_and_no_invalidation_is_lost(other_host, database, until
     assert pending > 0
     until(lambda: not meshcache.node().stats()["engine"]["outbox_pending"], 30)
     assert {(None, None, None, NO_VALUE, 2)} == set(map(read_all, KEYS))
+
+
+def test_a_backend_leaves_its_mark_quietly_once_the_owner_answers(
+    other_host, until, caplog
+):
+    regions = [meshcache.Cache(key).region for key in KEYS]
+    (runtime,) = {region.bind() for region in regions}
+
+    other_host.send_signal(signal.SIGSTOP)
+    try:
+        for region in regions:
+            stage_marks.check_stage(region, runtime)
+    finally:
+        other_host.send_signal(signal.SIGCONT)
+
+    read = partial(stage_marks.read_mark, runtime=runtime, kind=stage_marks.ALONE)
+    until(lambda: all(map(read, regions)), 30)
+    assert "on_unreachable" not in caplog.text
+
+
+def test_a_check_during_a_stop_creates_no_default_node(tmp_path, cluster, monkeypatch):
+    settings = {"cluster": cluster, "runtime_dir": str(tmp_path)}
+    meshcache.start(**settings)
+    runtime = (region := meshcache.Cache("web").region).bind()
+    stop = meshcache.Node.stop
+
+    def check_and_stop(node, timeout):
+        stage_marks.check_stage(region, runtime)
+        return stop(node, timeout)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(meshcache.Node, "stop", check_and_stop)
+        meshcache.stop()
+    try:
+        assert cluster == meshcache.start(**settings).config.cluster
+    finally:
+        meshcache.stop()
