@@ -8,6 +8,7 @@ keywords. That is several times faster than `inspect.Signature.bind`.
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -142,6 +143,21 @@ class Binder:
             or (p.kind in POSITIONAL and p.name not in {*taken, *kwargs})
             for p in self._kept
         )
+
+    @cached_property
+    def ignored_classes(self) -> set[tuple[int, str]]:
+        """The places of ignored parameters, with each name in their annotations.
+
+        Names that a kept parameter's annotation has too are left out.
+        """
+        split = re.compile(r"\w+").findall
+        shared = {name for p in self._kept for name in split(str(p.annotation))}
+        return {
+            (place, name)
+            for place, p in enumerate(self._parameters)
+            for name in split(str(p.annotation))
+            if p.kind in POSITIONAL and name not in shared
+        }
 
     def encode(self, bound: Bound) -> bytes | Detailed:
         """Return the encoding of a canonical tuple.

@@ -38,8 +38,9 @@ from meshcache.codec.keys import (
 )
 from meshcache.codec.scalars import find_standard_class
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
-from meshcache.errors import KeyRefused, ValueTooLarge
+from meshcache.errors import KeyRefused
 from meshcache.hashing import VARIANT, strip_variant
+from meshcache.interrupts import is_interrupt
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.memoized.notices import explain_invalid_key, is_invalid_key
 from meshcache.operations.loads.objects import contains_objects
@@ -94,12 +95,8 @@ class Call:
     @property
     def has_mutable_objects(self) -> bool:
         """Whether the key may have the content of a mutable record, array or frame."""
-        try:
-            if type(self.canonical) is Detailed:
-                encode_key(self.bound)
-        except (KeyRefused, ValueTooLarge):
-            return self.has_objects
-        return False
+        is_detailed = type(self.canonical) is Detailed
+        return is_detailed and not is_cache_key(self.bound) and self.has_objects
 
 
 @final
@@ -212,15 +209,23 @@ class CallKeys:
         """Yield the positional arguments, if a decorator could insert one before them.
 
         `ignore=` would then leave out the wrong one. Arguments without an encoding,
-        such as connections, stay ignored.
+        such as connections, stay ignored. So does a mutable object if the annotations
+        show that it is in its place.
         """
         try:
             self.binder.bind(None, *args, **kwargs)
         except TypeError:
             return
-        for argument in args[self.binder.first in RECEIVER_NAMES :]:
-            with suppress(KeyRefused):
-                yield encode_briefly(argument)
+        start, ignored = (
+            self.binder.first in RECEIVER_NAMES,
+            self.binder.ignored_classes,
+        )
+        for place, argument in enumerate(args[start:], start):
+            cls = type(argument)
+            is_in_place = cls not in _DATA_TYPES and (place, cls.__name__) in ignored
+            if not is_in_place or is_cache_key(argument):
+                with suppress(KeyRefused):
+                    yield encode_briefly(argument)
 
     def encode(self, call: Call) -> bytes | Detailed:
         """Return the encoding of the canonical arguments of *call*."""
@@ -265,6 +270,17 @@ def encode_briefly(argument: object) -> bytes:
     if isinstance(encoding, Detailed):
         return digest_key(encoding.encoded) + encoding.details
     return encoding if len(encoding) <= MIN_CALL_KEY else digest_key(encoding)
+
+
+def is_cache_key(value: object) -> bool:
+    """Return whether *value* could be a key of a `Cache`, and so is cheap to encode."""
+    try:
+        encode_key(value)
+    except Exception as error:  # A `__cache_key__` may raise anything.
+        if is_interrupt(error):
+            raise
+        return False
+    return True
 
 
 def _refuse_key(key: object, /, *_args: object, **_kwargs: object) -> object:

@@ -22,6 +22,7 @@ from meshcache.memoized.calls import (
     Spelling,
     build_key,
     has_object_arguments,
+    is_cache_key,
     is_mutable,
 )
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
@@ -285,6 +286,8 @@ class Memo:
         elif not mutable and self._settings.key is None:
             request.fits_key = partial(self.keys.has_same_objects, call)
         elif mutable and self.is_async:
+            if self._settings.key is not None:  # The rest may be too costly to watch.
+                mutable = [*filter(is_cache_key, mutable)]
             watch = SuspensionWatch(mutable)
             function = watch.wrap(self.function)
             request.loader = partial(function, *call.args, **call.kwargs)

@@ -92,6 +92,30 @@ def test_an_injected_argument_does_not_shift_what_is_ignored_or_invalidated(cach
     assert meshcache.MISSING is cached.peek(7)
 
 
+@dataclass
+class Visitor:
+    name: str
+
+
+def test_an_annotated_object_stays_ignored_beneath_a_decorator(cache):
+    def search(visitor: Visitor | None, text: str, limit: int = 10):
+        return text
+
+    cached = cache.memoize(name="f", ignore="visitor")(pass_on(search))
+
+    assert ["tea", "tea"] == [cached(Visitor(name), "tea") for name in "ab"]
+    assert 1 == cached.cache_info().misses
+
+
+def test_an_object_counts_if_an_injected_argument_may_have_shifted_it(cache):
+    def greet(host: Visitor, guest: Visitor | None = None):
+        return guest.name
+
+    cached = cache.memoize(name="f", ignore="host")(pass_on(greet, Visitor("host")))
+
+    assert ["a", "b"] == [cached(Visitor(name)) for name in "ab"]
+
+
 @dataclass(frozen=True)
 class Search:
     filters: dict

@@ -250,8 +250,22 @@ def test_a_function_may_use_up_what_its_key_reads(cache):
     assert cached(io.BytesIO(b"tea")) is cached.peek(io.BytesIO(b"tea"))
 
 
+def test_an_async_function_may_change_the_objects_that_its_key_reads(cache):
+    async def chat(request, history):
+        request.item += "!"
+        history.append(request)
+        await asyncio.sleep(0)
+
+    cached = memoize(cache, chat, key=lambda *args: repr(args))
+    for _ in range(2):
+        asyncio.run(cached(Box("tea"), [Box("hello")]))
+
+    assert 1 == cached.cache_info().misses
+
+
+@pytest.mark.parametrize("key", [None, tuple])
 @pytest.mark.parametrize("pauses", [0, 99, 150])
-def test_a_list_that_another_task_changes_stores_nothing(cache, pauses):
+def test_a_list_that_another_task_changes_stores_nothing(cache, pauses, key):
     async def count(messages):
         for _ in range(pauses):
             await asyncio.sleep(0)
@@ -259,7 +273,7 @@ def test_a_list_that_another_task_changes_stores_nothing(cache, pauses):
         await asyncio.sleep(0)
         return len(messages)
 
-    cached = memoize(cache, count)
+    cached = memoize(cache, count, key=key)
 
     assert 2 == asyncio.run(cached(["first"])) == asyncio.run(cached(["first"]))
     assert 2 == cached.cache_info().misses
