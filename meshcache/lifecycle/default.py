@@ -102,8 +102,12 @@ _default: Final = _Default()
 
 
 def _is_same(first: Config, second: Config) -> bool:
-    """Compare settings. A size that is set differs from the same one by default."""
-    return first == second and type(first.max_bytes) is type(second.max_bytes)
+    """Compare settings. A limit that is set differs from the same one by default."""
+    return (
+        first == second
+        and type(first.max_bytes) is type(second.max_bytes)
+        and type(first.load_timeout) is type(second.load_timeout)
+    )
 
 
 def set_node_class(kind: type[Lifecycle]) -> None:

@@ -233,3 +233,12 @@ def test_concurrent_first_uses_get_the_same_node(together):
     nodes = together(8, lambda _: meshcache.start())
 
     assert 1 == len(set(map(id, nodes)))
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"max_bytes": "64MB"}, {"load_timeout": 30}], ids=str
+)
+def test_an_early_node_is_replaced_if_a_default_is_then_set_explicitly(settings):
+    early = _default.provisional = meshcache.Node()
+
+    assert (meshcache.start(**settings) is early) == (not settings)
