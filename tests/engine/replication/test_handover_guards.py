@@ -118,7 +118,7 @@ def test_a_former_sender_does_not_overwrite_the_progress_of_a_sibling(world):
     )
     before = shared.backed_up, bytes(idle._recovery.ledger._backups)
 
-    idle._record_progress(changed=True)
+    idle._plan.record_progress(changed=True)
 
     assert before[0] > 0
     assert before == (shared.backed_up, bytes(idle._recovery.ledger._backups))
