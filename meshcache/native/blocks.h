@@ -50,12 +50,12 @@ block_place_value(found *entry, size_t size)
 }
 
 static int
-is_superseded(const entries *source, const uint8_t *key, size_t length, uint64_t hashed)
+is_superseded(const entries *source, const uint8_t *key, size_t length, uint64_t hashed,
+              uint32_t *current)
 {
-    uint32_t current = 0;
-    entries_find(source, key, length, hashed, &current);
-    return current && memcmp(key - FIXED + STAMP_AT,
-                             source->units + UNIT * (size_t)current + STAMP_AT, UNIT) != 0;
+    entries_find(source, key, length, hashed, current);
+    return *current && memcmp(key - FIXED + STAMP_AT,
+                              source->units + UNIT * (size_t)*current + STAMP_AT, UNIT) != 0;
 }
 
 /* Append the record at OFFSET if it is selected and fits; return whether it was. */
@@ -73,9 +73,13 @@ block_add(block_writer *block, uint64_t offset)
         return 0;
     uint64_t forgotten = load(source->shared + SHARED_FORGOTTEN);
     int64_t slot = entries_pointing(source, hashed, offset);
+    uint32_t current = 0;
     /* A snapshot may have read the offset from memory that the index has given up. */
-    if (slot < 0 && (!block->flags || is_superseded(source, stored, length, hashed)))
+    if (slot < 0 && (!block->flags || is_superseded(source, stored, length, hashed, &current)))
         return 0;
+    /* Between equal versions, the index decides: see store/blocks.py. */
+    if (current && (block_add(block, current) || block->needed))
+        return !block->needed;
     found entry = {.place = block_place_value, .into = block};
     block->key_size = length;
     if (!block_place_value(&entry, 0))

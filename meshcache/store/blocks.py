@@ -106,7 +106,7 @@ class _BlockWriter:
     def finish(self, position: int) -> BlockRead:
         return position, b"".join(self._records), len(self._records), self._oversized
 
-    def add(self, offset: int) -> bool:
+    def add(self, offset: int) -> bool:  # noqa: PLR0911
         """Append the record at *offset* if it is selected and fits; return whether."""
         entries = self._entries
         partitions, now, max_bytes, max_value = self._selection
@@ -122,8 +122,13 @@ class _BlockWriter:
         if entry is None or (slot < 0 and not self._flags):
             return False
         value, version, expires = entry
-        if slot < 0 and entries.version_of(key, hashed) not in {0, version}:
-            return False
+        if slot < 0 and (current := entries.find(key, hashed)[1]):
+            if entries.stamp_at(current)[0] != version:
+                return False
+            # A merge discards and restores entries without a new version, and the log
+            # does not show which came last. So the record in the index is sent.
+            if self.add(current) or self.is_full:
+                return not self.is_full
         if self._size and self._size + HEADER_BYTES + len(key) + len(value) > max_bytes:
             self.is_full = True
             return False

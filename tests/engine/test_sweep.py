@@ -91,6 +91,11 @@ def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_receiver_died(worl
     perform(world, Run("shutdown", 8, "host-2", "restart_empty"))
 
 
+@pytest.mark.release
+def test_a_backup_keeps_what_its_owner_has_discarded_and_fetched_again(world):
+    perform(world, Run("empty_restart", 7, "host-1", "pause"))
+
+
 def test_a_new_host_accepts_the_backups_of_a_source_that_died_in_a_backfill(world):
     perform(world, Run("empty_restart", 16, "host-3", "kill"))
 

@@ -19,7 +19,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import MAIN, Ring, SharedHeader, Words
 from meshcache.store.partitions import STATE_BITS, State, pack
-from meshcache.store.recovery.purge import accept_changes
+from meshcache.store.recovery.purge import _view_entries, accept_changes
 from meshcache.store.stream import (
     OutdatedBatch,
     StreamBatch,
@@ -155,6 +155,24 @@ def test_a_gap_in_the_log_is_reported(source, reader, loss):
         source.shared.words[SharedHeader.COPIER] = 2
 
     assert finish(reader.read_log(batch, 0, cursor, ALL)) is None
+
+
+def test_the_log_does_not_remove_an_entry_that_was_purged_and_handed_back(
+    source, replica, reader
+):
+    key, cursor, entries = KEYS[0], reader.read_head(0), _view_entries(source, 0)
+    entry = b"new", VERSION + 1000, NEVER
+    # The first record is in the main ring, which is read after the small one.
+    finish(apply_blocks(source, [BlockRecord(key, *entry).encode()], State.HELD, CLOCK))
+    entries.retire(entries.find(key, key_hash(key))[1])
+    finish(source.merge((key, *entry), *CLOCK))
+    batch = StreamBatch(4000, 1000, CLOCK.now)
+
+    finish(reader.read_log(batch, 0, cursor, ALL))
+    finish(apply_blocks(replica, batch.blocks, State.PRECOPY, CLOCK))
+
+    assert entry == source.get_any_state(key, CLOCK.now)
+    assert entry == replica.get_any_state(key, CLOCK.now)
 
 
 def test_a_block_may_span_segments(replica):
