@@ -77,16 +77,18 @@ block_add(block_writer *block, uint64_t offset)
     /* A snapshot may have read the offset from memory that the index has given up. */
     if (slot < 0 && (!block->flags || is_superseded(source, stored, length, hashed, &current)))
         return 0;
-    /* Between equal versions, the index decides: see store/blocks.py. */
-    if (current && (block_add(block, current) || block->needed))
-        return !block->needed;
     found entry = {.place = block_place_value, .into = block};
     block->key_size = length;
     if (!block_place_value(&entry, 0))
         return 0;
     uint8_t *key = block->buffer + block->used + sizeof(block_header);
     memcpy(key, stored, length);
-    enum look look = entries_copy(source, offset, key, length, &entry);
+    /* Between equal versions, the index decides: see store/blocks.py. */
+    enum look look = current ? entries_copy(source, current, key, length, &entry) : LOOK_TORN;
+    if (look == LOOK_FOUND)
+        slot = entries_pointing(source, hashed, current);
+    else if (look != LOOK_ERROR)
+        look = entries_copy(source, offset, key, length, &entry);
     block->failed |= look == LOOK_ERROR && !block->needed;
     uint64_t floor = floor_of(source, hashed, 1);
     /* Another record may have taken this place since the key was hashed. */
@@ -179,7 +181,7 @@ block_read(block_writer *block, void (*scan)(block_writer *), size_t capacity)
     }
     PyObject *bytes = NULL;
     block->needed = capacity;
-    do { /* Again if even the first record needs a larger buffer. */
+    do { /* Again if the block needs a larger buffer. */
         block->capacity = block->needed;
         block->needed = 0;
         Py_XDECREF(bytes);
@@ -190,6 +192,14 @@ block_read(block_writer *block, void (*scan)(block_writer *), size_t capacity)
         PyThreadState *thread = PyEval_SaveThread();
         scan(block);
         PyEval_RestoreThread(thread);
+        /* A record from the index may be larger than the logged one. */
+        size_t wanted = block->used + block->needed;
+        if (block->flags && block->needed && block->used && wanted <= (size_t)block->max_bytes) {
+            block->needed = smaller(2 * wanted, (size_t)block->max_bytes);
+            block->position = block->start;
+            block->used = 0;
+            block->records = block->oversized = 0;
+        }
     } while (block->needed && !block->used && !block->lost);
     if (block->lost || block->failed) {
         Py_DECREF(bytes);

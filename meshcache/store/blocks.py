@@ -106,7 +106,7 @@ class _BlockWriter:
     def finish(self, position: int) -> BlockRead:
         return position, b"".join(self._records), len(self._records), self._oversized
 
-    def add(self, offset: int) -> bool:  # noqa: PLR0911
+    def add(self, offset: int) -> bool:
         """Append the record at *offset* if it is selected and fits; return whether."""
         entries = self._entries
         partitions, now, max_bytes, max_value = self._selection
@@ -127,8 +127,9 @@ class _BlockWriter:
                 return False
             # A merge discards and restores entries without a new version, and the log
             # does not show which came last. So the record in the index is sent.
-            if self.add(current) or self.is_full:
-                return not self.is_full
+            if indexed := entries.copy(current, key):
+                slot = entries.slot_of(hashed, current)
+                value, version, expires = indexed
         if self._size and self._size + HEADER_BYTES + len(key) + len(value) > max_bytes:
             self.is_full = True
             return False

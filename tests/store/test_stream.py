@@ -19,7 +19,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import MAIN, Ring, SharedHeader, Words
 from meshcache.store.partitions import STATE_BITS, State, pack
-from meshcache.store.recovery.purge import _view_entries, accept_changes
+from meshcache.store.recovery.purge import _view_entries, accept_changes, expire
 from meshcache.store.stream import (
     OutdatedBatch,
     StreamBatch,
@@ -173,6 +173,19 @@ def test_the_log_does_not_remove_an_entry_that_was_purged_and_handed_back(
 
     assert entry == source.get_any_state(key, CLOCK.now)
     assert entry == replica.get_any_state(key, CLOCK.now)
+
+
+def test_one_read_of_the_log_takes_many_restored_entries(source, reader):
+    cursor = reader.read_head(0)
+    for key in KEYS[:20]:
+        block = BlockRecord(key, bytes(2000), VERSION + 1000, NEVER).encode()
+        finish(expire(source, key, VERSION + 1000, CLOCK))
+        finish(apply_blocks(source, [block], State.HELD, CLOCK))
+    batch = StreamBatch(1_000_000, 10_000, CLOCK.now)
+
+    finish(reader.read_log(batch, 0, cursor, ALL))
+
+    assert batch.caught_up
 
 
 def test_a_block_may_span_segments(replica):
