@@ -1,13 +1,16 @@
-"""Finding the server reads the main thread's stack while the application runs."""
+"""What a node learns from the server in whose process it runs."""
 
 from __future__ import annotations
 
 import gc
+import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from meshcache.lifecycle.servers import gunicorn, notices
 from meshcache.lifecycle.servers.workers import is_serving
 
 # Freeing a `threading.local` takes the lock that `sys._current_frames` holds.
@@ -41,3 +44,24 @@ def test_the_check_leaves_the_garbage_collector_as_it_was(is_enabled, request):
     is_serving()
 
     assert is_enabled == gc.isenabled()
+
+
+@pytest.mark.parametrize(("timeout", "deadline"), [(30, 130), (1, 101.73)])
+def test_an_old_check_does_not_use_up_a_short_graceful_timeout(
+    monkeypatch, timeout, deadline
+):
+    settings = SimpleNamespace(graceful_timeout=timeout, workers=1)
+    worker = SimpleNamespace(pid=os.getpid(), cfg=settings, nr=0, max_requests=9)
+    monkeypatch.setattr(gunicorn._Found, "worker", worker)
+    monkeypatch.setattr(gunicorn, "list_workers", dict)
+    monkeypatch.setattr(notices, "_Checked", notices._Checked())
+    for module in (gunicorn, notices):
+        monkeypatch.setattr(module, "monotonic", lambda: now)
+    now, worker.alive = 100, True
+    assert not notices.is_server_stopping()
+
+    now, worker.alive = 100.9, False
+    assert notices.is_server_stopping()
+
+    now = 100.95
+    assert deadline == pytest.approx(notices.read_notice().deadline, abs=0.01)

@@ -22,7 +22,7 @@ from meshcache.lifecycle.servers.stacks import (
     is_in,
     list_main_calls,
 )
-from meshcache.lifecycle.shutdown import RECYCLED, TOLD, Expect, Notice
+from meshcache.lifecycle.shutdown import LEAVE_SHARE, RECYCLED, TOLD, Expect, Notice
 
 _WSGI_WORKERS: Final = {
     f"gunicorn.workers.{name}" for name in ("ggevent", "gthread", "sync")
@@ -72,8 +72,8 @@ def is_stopping() -> bool:
     return is_master and is_in(list_main_calls(), "gunicorn.arbiter.stop")
 
 
-def read_notice(since: float, *, is_told: bool) -> Notice | None:
-    """Return the notice of a process that was not yet stopping at the time *since*.
+def read_notice(since: float, noticed_at: float, *, is_told: bool) -> Notice | None:
+    """Return the notice of a process that began to stop between these times.
 
     uvicorn's worker never clears `alive`, so uvicorn must say that it *is_told*.
     """
@@ -81,7 +81,9 @@ def read_notice(since: float, *, is_told: bool) -> Notice | None:
     if worker is None or worker.pid != os.getpid():
         return Notice(TOLD) if is_stopping() else None
     if is_told or (not worker.alive and worker.nr < worker.max_requests):
-        now, deadline = monotonic(), since + worker.cfg.graceful_timeout
+        now, timeout = monotonic(), worker.cfg.graceful_timeout
+        # Assuming the earlier time could leave nothing of a short timeout.
+        deadline = max(since, noticed_at - LEAVE_SHARE * timeout) + timeout
         started = (now - age for age in list_workers().values())
         is_reload = (
             sum(at > since - LOADING_TIMEOUT for at in started) >= worker.cfg.workers

@@ -1,7 +1,7 @@
 """Ask the servers whether this process stops, and hook their ways out of it.
 
-No server records when it got its signal. So a deadline counts from the last check that
-found the server running, and a node makes that check at each heartbeat.
+No server records when it got its signal. A node checks at least at each heartbeat, and
+so knows two times between which the signal came.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.lifecycle.servers import (
     apache,
     celery,
@@ -28,7 +28,7 @@ from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
 
 @final
 class _Checked:
-    running_at = 0.0
+    running_at, stopping_at = 0.0, NEVER
 
 
 def follow_server(
@@ -41,7 +41,8 @@ def follow_server(
         stop_job: the same in a process for whose exit the next job waits.
         drain: hands the entries over, while the process goes on.
     """
-    calls, _Checked.running_at = list_calls(), monotonic()
+    _Checked.running_at, _Checked.stopping_at = monotonic(), NEVER
+    calls = list_calls()
     gunicorn.find_worker(calls)
     hypercorn.read_notice()  # If it will not be able to tell, it says so now.
     apache.call_at_shutdown(drain)
@@ -60,6 +61,7 @@ def is_server_stopping() -> bool:
     """Return whether the server is only waiting for its connections or its job."""
     now = monotonic()
     is_stopping = gunicorn.is_stopping() or uvicorn.is_stopping() or rq.is_stopping()
+    _Checked.stopping_at = min(_Checked.stopping_at, now) if is_stopping else NEVER
     if not is_stopping:
         _Checked.running_at = now
     return is_stopping
@@ -68,9 +70,10 @@ def is_server_stopping() -> bool:
 def read_notice(*, is_told: bool = False) -> Notice:
     """Return what the server says of a stop of this process."""
     is_told = is_told or uvicorn.is_stopping() or rq.is_stopping()
+    _Checked.stopping_at = noticed_at = min(_Checked.stopping_at, monotonic())
     return (
         apache.read_notice()
-        or gunicorn.read_notice(_Checked.running_at, is_told=is_told)
+        or gunicorn.read_notice(_Checked.running_at, noticed_at, is_told=is_told)
         or hypercorn.read_notice()
         or celery.read_notice()
         or uwsgi.read_notice()
