@@ -87,8 +87,7 @@ class Driver:
 
     Attributes:
         on_link_lost: called with the address of a link that broke; must not block.
-        on_timer: called with the time after the engine's timers, and after each check
-            of the event loops; must not block.
+        on_turn: called with the time whenever the thread has woken; must not block.
     """
 
     def __init__(
@@ -127,7 +126,7 @@ class Driver:
         self._is_behind = False
         self._due: float | None = None  # The engine's deadline; None after an input.
         self.on_link_lost: Callable[[str], None] = lambda _address: None
-        self.on_timer: Callable[[float], None] = lambda _now: None
+        self.on_turn: Callable[[float], None] = lambda _now: None
         self.closed = False
         self.garbage = InvalidFrames()
         self.errors = 0
@@ -255,7 +254,7 @@ class Driver:
             self._close_links(now)
         if self._loops.busy:
             self._loops.check_stalls()
-            self.on_timer(now)
+        self.on_turn(now)
 
     def _handle_link_events(self) -> None:
         engine, transport = self._engine, self._transport
@@ -284,7 +283,6 @@ class Driver:
         if not self._is_behind:
             self._apply_effects(self._engine.tick(now))
             self._transport.close_idle_links(now)
-            self.on_timer(now)
 
     def _handle_frame(self, arrival: Arrival) -> None:
         frame = arrival.frame

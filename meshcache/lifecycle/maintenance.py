@@ -5,7 +5,7 @@ forward, and neither runs any other task:
 
 - A *condition*, for what nothing announces, such as a step of the clock. The task is
   repeated for as long as it holds. Waking a thread costs more than all conditions
-  together, so the I/O thread calls `check_conditions` when a timer has woken it anyway.
+  together, so the I/O thread calls `check_conditions` when it is awake anyway.
 - An *event*, which another thread reports. Its effects may come later: a process leaves
   the directory before it releases its store. So the task runs at once, and then backs
   off to its interval.

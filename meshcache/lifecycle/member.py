@@ -223,7 +223,7 @@ class ClusterRunner(Runner):
             loops=runtime.loops,
         )
         self._driver.on_link_lost = self._handle_lost_link
-        self._driver.on_timer = self.maintenance.check_conditions
+        self._driver.on_turn = self.maintenance.check_conditions
         return self._driver
 
     def _handle_lost_link(self, address: str) -> None:

@@ -242,12 +242,26 @@ def test_conditions_are_checked_between_heartbeats_during_an_async_load(
     async def load():
         with monkeypatch.context() as patch:
             patch.setattr(driver, "_find_deadline", lambda: NEVER)
-            patch.setattr(driver, "on_timer", checks.append)
+            patch.setattr(driver, "on_turn", checks.append)
             await asyncio.to_thread(until, lambda: len(checks) > 1)
         return "page"
 
     cache = meshcache.Cache("pages", node=node)
     assert "page" == asyncio.run(cache.aget_or_load("home", load))
+
+
+@pytest.mark.slow
+def test_a_busy_node_checks_its_conditions_between_heartbeats(node, monkeypatch, until):
+    driver, checks = node._runner._driver, []
+    with monkeypatch.context() as patch:
+        patch.setattr(driver, "_find_deadline", lambda: NEVER)
+        patch.setattr(driver, "on_turn", checks.append)
+
+        def is_checked_under_traffic():
+            driver.post(lambda *_: [])
+            return len(checks) > 1
+
+        until(is_checked_under_traffic)
 
 
 def test_an_abandoned_invalidation_is_urgent_until_it_is_checked(node, until):
