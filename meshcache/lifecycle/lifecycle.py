@@ -285,7 +285,11 @@ class Lifecycle:
             "log incidents": Task(
                 partial(self._log_incidents, runtime),
                 after=(near, far),
-                is_urgent=lambda: runtime.upstreams.reachability.broken,
+                is_urgent=lambda: (
+                    runtime.upstreams.reachability.broken
+                    or runtime.withdrawn
+                    or runtime.is_cut_off
+                ),
             ),
             "publish the counters": Task(publisher.publish_if_due, after=(far,)),
         }
