@@ -144,20 +144,25 @@ class Binder:
             for p in self._kept
         )
 
-    @cached_property
-    def ignored_classes(self) -> set[tuple[int, str]]:
-        """The places of ignored parameters, with each name in their annotations.
+    def is_ignored_in_place(self, place: int, cls: type) -> bool:
+        """Return whether only an ignored parameter can get a *cls* that is at *place*.
 
-        Names that a kept parameter's annotation has too are left out.
+        The annotations must show it, because a decorator may shift it to a later one.
         """
-        split = re.compile(r"\w+").findall
-        shared = {name for p in self._kept for name in split(str(p.annotation))}
-        return {
-            (place, name)
-            for place, p in enumerate(self._parameters)
-            for name in split(str(p.annotation))
-            if p.kind in POSITIONAL and name not in shared
-        }
+        names, annotated = {base.__name__ for base in cls.__mro__}, self._annotated
+        if place >= len(annotated) or names.isdisjoint(annotated[place][1]):
+            return False
+        names |= {"Any", inspect.Parameter.empty.__name__}
+        return not any(is_kept and names & own for is_kept, own in annotated[place:])
+
+    @cached_property
+    def _annotated(self) -> list[tuple[bool, set[str]]]:
+        """Whether each positional parameter is kept, and its annotation's names."""
+        return [
+            (p.name in self.kept, {*re.findall(r"\w+", str(p.annotation))})
+            for p in self._parameters
+            if p.kind <= p.VAR_POSITIONAL
+        ]
 
     def encode(self, bound: Bound) -> bytes | Detailed:
         """Return the encoding of a canonical tuple.

@@ -216,13 +216,12 @@ class CallKeys:
             self.binder.bind(None, *args, **kwargs)
         except TypeError:
             return
-        start, ignored = (
-            self.binder.first in RECEIVER_NAMES,
-            self.binder.ignored_classes,
-        )
+        start = self.binder.first in RECEIVER_NAMES
         for place, argument in enumerate(args[start:], start):
             cls = type(argument)
-            is_in_place = cls not in _DATA_TYPES and (place, cls.__name__) in ignored
+            is_in_place = cls not in _DATA_TYPES and self.binder.is_ignored_in_place(
+                place, cls
+            )
             if not is_in_place or is_cache_key(argument):
                 with suppress(KeyRefused):
                     yield encode_briefly(argument)

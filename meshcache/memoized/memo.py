@@ -288,7 +288,7 @@ class Memo:
         elif mutable and self.is_async:
             if self._settings.key is not None:  # The rest may be too costly to watch.
                 mutable = [*filter(is_cache_key, mutable)]
-            watch = SuspensionWatch(mutable)
+            watch = SuspensionWatch(mutable, is_strict=self._settings.key is None)
             function = watch.wrap(self.function)
             request.loader = partial(function, *call.args, **call.kwargs)
             request.fits_key = lambda: watch.is_undisturbed or matches()

@@ -15,11 +15,14 @@ MAX_CHECKS: Final = 100
 
 @final
 class SuspensionWatch:
-    """Notices if *arguments* may have changed while one call was suspended."""
+    """Notices if *arguments* may have changed while one call was suspended.
 
-    def __init__(self, arguments: list[object]) -> None:
+    One that has no encoding counts as changed if the watch *is_strict*.
+    """
+
+    def __init__(self, arguments: list[object], *, is_strict: bool) -> None:
         self.is_undisturbed = True
-        self._arguments = arguments
+        self._arguments, self._is_strict = arguments, is_strict
 
     def wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return an async *function* that runs under this watch."""
@@ -52,7 +55,10 @@ class SuspensionWatch:
                 self.is_undisturbed = False
 
     def _encode(self) -> object:
+        return self.is_undisturbed and [*map(self._encode_argument, self._arguments)]
+
+    def _encode_argument(self, argument: object) -> object:
         try:
-            return self.is_undisturbed and encode_key(self._arguments)
-        except Exception:  # noqa: BLE001 - without a key, they equal nothing
-            return object()
+            return encode_key(argument)
+        except Exception:  # noqa: BLE001 - the function may have put anything into it
+            return object() if self._is_strict else None

@@ -97,23 +97,32 @@ class Visitor:
     name: str
 
 
-def test_an_annotated_object_stays_ignored_beneath_a_decorator(cache):
+@dataclass
+class Customer(Visitor):
+    pass
+
+
+@pytest.mark.parametrize("cls", [Visitor, Customer])
+def test_an_annotated_object_stays_ignored_beneath_a_decorator(cache, cls):
     def search(visitor: Visitor | None, text: str, limit: int = 10):
         return text
 
     cached = cache.memoize(name="f", ignore="visitor")(pass_on(search))
 
-    assert ["tea", "tea"] == [cached(Visitor(name), "tea") for name in "ab"]
+    assert ["tea", "tea"] == [cached(cls(name), "tea") for name in "ab"]
     assert 1 == cached.cache_info().misses
 
 
-def test_an_object_counts_if_an_injected_argument_may_have_shifted_it(cache):
-    def greet(host: Visitor, guest: Visitor | None = None):
+@pytest.mark.parametrize("guest", ["Customer | None", Visitor, "Any", object, None])
+def test_an_object_counts_if_an_injected_argument_may_have_shifted_it(cache, guest):
+    def greet(host: Customer, guest=None):
         return guest.name
 
+    if guest:
+        greet.__annotations__["guest"] = guest
     cached = cache.memoize(name="f", ignore="host")(pass_on(greet, Visitor("host")))
 
-    assert ["a", "b"] == [cached(Visitor(name)) for name in "ab"]
+    assert ["a", "b"] == [cached(Customer(name)) for name in "ab"]
 
 
 @dataclass(frozen=True)

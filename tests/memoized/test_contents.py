@@ -263,6 +263,19 @@ def test_an_async_function_may_change_the_objects_that_its_key_reads(cache):
     assert 1 == cached.cache_info().misses
 
 
+@pytest.mark.parametrize(("size", "reply"), [(40_000, "yes"), (10, Box("yes"))])
+def test_an_async_function_may_add_to_the_list_that_its_key_reads(cache, size, reply):
+    async def chat(history, documents):
+        history.append(reply)
+        await asyncio.sleep(0)
+
+    cached = memoize(cache, chat, key=lambda history, _: len(history))
+    for _ in range(2):
+        asyncio.run(cached(["a" * size], ["b" * size]))
+
+    assert 1 == cached.cache_info().misses
+
+
 @pytest.mark.parametrize("key", [None, tuple])
 @pytest.mark.parametrize("pauses", [0, 99, 150])
 def test_a_list_that_another_task_changes_stores_nothing(cache, pauses, key):
