@@ -97,7 +97,8 @@ def test_an_outer_value_inherits_tags_on_loads_and_hits(subject, argument, near_
                 inner(argument)
             outer(key, lambda: middle([1]))
             other.invalidate_tags("unrelated")
-            assert {1: None} == outer.peek(key)
+            # Unlike `peek`, a call waits for a result that is still on its way.
+            assert {1: None} == outer(key, lambda: "loaded again")
             other.invalidate_tags(tag)
             assert MISSING is outer.peek(key)
 
