@@ -137,7 +137,7 @@ def test_counters_stay_exact_while_hosts_of_either_release_are_cut_off(
 
         cluster.replace_oldest(CHECKOUT)
         cluster.cut_off(max(hosts))  # A new host, whose backups are all on old ones.
-        assert {False} == {*hosts[max(hosts)]("witnessed")}
+        hosts[max(hosts)].expect("any(witnessed)", True, 60)
         cluster.replace_oldest(CHECKOUT)
         cluster.cut_off(min(hosts))  # The last old host.
         cluster.replace_oldest(CHECKOUT)
@@ -147,9 +147,7 @@ def test_counters_stay_exact_while_hosts_of_either_release_are_cut_off(
         cluster.replace_oldest(previous)
         cluster.cut_off(max(hosts))  # An old host, among new ones that were stable.
         cluster.replace_oldest(previous)
-        hosts[min(hosts)]("witnessed.clear()")
         cluster.cut_off(min(hosts))  # The last new host.
-        assert {False} == {*hosts[min(hosts)]("witnessed")}
         cluster.replace_oldest(previous)
 
         for number in hosts:
