@@ -11,6 +11,7 @@ import logging
 from typing import Final
 
 from meshcache.logs import Logger
+from meshcache.operations.entry import find_stored
 from meshcache.operations.reads import read
 from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
@@ -57,13 +58,14 @@ def check_stage(region: Region, runtime: Runtime) -> None:
     """Mark a cache that this process has in no stage; log an error if Redis answers."""
     if region.name in migrating:
         return
-    marks = _open_marks(region)
+    marks, stage_key = _open_marks(region), f"{STAGE}:{region.name}"
     key, _ = marks.locate_key(runtime, f"{ALONE}:{region.name}")
     # A plain set that fails would delete the mark of an earlier process.
     item = Change(key, b"yes", NO_EXPIRY, when=When.NOTHING)
     if isinstance(run(runtime, write(marks, runtime, Verb.SET, [item]))[0], Unreached):
         region.check = check_stage
-    elif stage := read_mark(region, runtime, STAGE):
+    # Unlike `read`, this does not warn if a new worker has yet to meet the mark's host.
+    elif stage := run(runtime, find_stored(runtime, marks.name, stage_key)):
         _log.log(
             logging.ERROR,
             "cache %r uses meshcache alone, but other processes were in %.20r just "
@@ -71,5 +73,5 @@ def check_stage(region: Region, runtime: Runtime) -> None:
             "this process. Finish the deploy quickly, or roll it back and go through "
             "redis-first, meshcache_sync and mesh-first",
             region.name,
-            stage,
+            stage.value.decode(errors="replace"),
         )
