@@ -326,11 +326,19 @@ class StoreHandle:
 
     def list_staying(self) -> list[int | None]:
         """Return the pids, where known, of the processes that are not shutting down."""
+        return self._list_pids(is_retired=False)
+
+    def list_stopping(self) -> list[int | None]:
+        """Return the pids, where known, of the processes that are shutting down."""
+        return self._list_pids(is_retired=True)
+
+    def _list_pids(self, *, is_retired: bool) -> list[int | None]:
         rows, locks = self.store.shared.processes, self.locks
         return [
             locks and locks.find_holder(PROCESSES_AT + at // 4)
             for at in range(0, 4 * PROCESSES, 4)
-            if rows[at] and self._alive(rows[at]) and not rows[at + _RETIRED]
+            if rows[at] and self._alive(rows[at])
+            if bool(rows[at + _RETIRED]) == is_retired
         ]
 
     def record_heartbeat(self, linger: float) -> None:

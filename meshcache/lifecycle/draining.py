@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from functools import cached_property
 from typing import Final, final
 
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.config.timers import LOADING_TIMEOUT
 from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.replication.progress import count_owned_entries
@@ -70,9 +70,11 @@ class HostView(View):
     def has_replacement(self) -> bool:
         return any(member.weight for member in self.list_staying())
 
-    def has_loading_worker(self) -> bool:
-        limit = min(LOADING_TIMEOUT, monotonic() - self._runtime.started_at)
-        return any(age < limit for age in self._list_workers().values())
+    def has_loading_worker(self, *, is_reload: bool) -> bool:
+        own_age = NEVER if is_reload else monotonic() - self._runtime.started_at
+        limit, stopping = min(LOADING_TIMEOUT, own_age), self._handle.list_stopping()
+        ages = self._list_workers().items()
+        return any(age < limit and pid not in stopping for pid, age in ages)
 
     def has_staying_worker(self) -> bool:
         if self.is_last():

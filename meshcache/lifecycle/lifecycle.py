@@ -494,7 +494,8 @@ class Lifecycle:
         """Return the notice for an exit that begins now."""
         notice = read_notice(is_told=is_told)
         if not (self.config.seeds and watcher.is_worker(self._kind)):
-            notice = notice._replace(expects=notice.expects & ~Expect.NEW_HOST)
+            expects = notice.expects & ~(Expect.NEW_HOST | Expect.RELOAD)
+            notice = notice._replace(expects=expects)
         return notice.limit(monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:

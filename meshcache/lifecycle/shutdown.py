@@ -60,6 +60,8 @@ class Expect(Flag):
     """The server may yet start another worker."""
     LOADING_WORKER = auto()
     """It may have started one already."""
+    RELOAD = auto()
+    """It has started a whole set of them, perhaps while this one was still loading."""
     NEW_HOST = auto()
     """A host may be starting in place of this one."""
     SIBLINGS_STOP = auto()
@@ -139,8 +141,11 @@ class View(Protocol):
     def has_replacement(self) -> bool:
         """Return whether another node of this host has a weight, and stays."""
 
-    def has_loading_worker(self) -> bool:
-        """Return whether the server has lately started a worker, after this node."""
+    def has_loading_worker(self, *, is_reload: bool) -> bool:
+        """Return whether the server has lately started a worker that is not stopping.
+
+        Except in a reload, only those count that it has started after this node.
+        """
 
     def has_staying_worker(self) -> bool:
         """Return whether a worker of the same server has not begun to stop."""
@@ -218,13 +223,16 @@ class Shutdown:
         """Tell a server that replaces all its workers from a host that stops."""
         if Expect.LOADING_WORKER not in self._expects or self.is_replaced:
             return False
-        if view.is_alone() or not view.is_owner():
+        # A worker that was still loading may not have met the other hosts yet.
+        is_reload = Expect.RELOAD in self._expects
+        if (view.is_alone() and not is_reload) or not view.is_owner():
             return False
         self.is_replaced = not view.is_last() and view.has_replacement()
         if self.is_replaced or now >= self._entered_at + LOADING_TIMEOUT:
             return False
         is_early = Expect.NEW_WORKER in self._expects and now < self._replacement_due_at
-        return (is_early and view.has_had_sibling()) or view.has_loading_worker()
+        may_appear = is_early and view.has_had_sibling()
+        return may_appear or view.has_loading_worker(is_reload=is_reload)
 
     def _awaits_host(self, view: View, now: float) -> bool:
         """Allow for a host whose health check has passed before its node has joined.
@@ -255,12 +263,12 @@ class Shutdown:
         return Stage.MEET_SIBLING if waits else Stage.LEAVE
 
     def _hand_over(self, view: View, now: float) -> Stage:
+        if not view.is_last():
+            return Stage.MEET_SIBLING
         progress = view.read_progress()
         if not progress.partitions and not progress.backups:
             self._moved_at = now
             return Stage.HAND_OVER if self._awaits_taker(view, now) else Stage.LEAVE
-        if not view.is_last():
-            return Stage.MEET_SIBLING
         self._had_taker_at = now
         if progress != self._progress:
             self._progress, self._moved_at = progress, now

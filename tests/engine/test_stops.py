@@ -7,6 +7,7 @@ import pytest
 from meshcache.config import timers
 from meshcache.engine.replication import follower
 from meshcache.lifecycle.shutdown import RECYCLED, TOLD, UNEXPLAINED, Expect
+from meshcache.model import State
 from meshcache.testing.network import Conditions
 from tests.engine.calls import KEYS, OLD, call, settle
 
@@ -40,6 +41,54 @@ def test_a_reload_moves_nothing_although_the_new_worker_loads_slowly(world):
 
     settle(mesh)
     assert moved == count_moves(mesh)
+
+
+@pytest.mark.parametrize("age", [0.0, 0.5])
+def test_a_reload_moves_nothing_although_an_old_worker_was_still_loading(world, age):
+    mesh, expects = fill(world, 2, 2), TOLD | Expect.RELOAD
+    moved, mesh.loading_since["host-0"] = count_moves(mesh), mesh.simulator.now
+    mesh.simulator.after(6.0, lambda: mesh.add_worker("host-0"))
+    mesh.stop_worker(mesh.simulator.seats[0], expects)
+    mesh.simulator.advance(1.0)
+    mesh.add_worker("host-0")
+    if age:
+        mesh.simulator.advance(age)
+
+    mesh.stop_worker(late := mesh.simulator.seats[2], expects)
+
+    mesh.simulator.advance(4.0)
+    assert late.machine.me.weight
+    mesh.simulator.advance(2.0)
+    settle(mesh)
+    assert moved == count_moves(mesh)
+
+
+def test_a_stop_does_not_wait_for_a_new_worker_that_is_stopping_too(world, caplog):
+    mesh = fill(world, 2, 2)
+    mesh.add_worker("host-0")
+    mesh.stop_worker(mesh.simulator.seats[0], TOLD)
+
+    assert stop(mesh, 2, TOLD) < 1.0
+
+    settle(mesh)
+    assert OLD == call(mesh, "host-1", "aget_many", KEYS)
+    assert "entries" not in caplog.text
+
+
+def test_hosts_that_stop_together_stay_for_a_worker_that_has_just_started(world):
+    mesh = fill(world, 2, 2)
+    mesh.drain_host("host-0")
+    mesh.drain_host("host-1")
+    mesh.simulator.advance(timers.OWNER_TIMEOUT - 0.2)
+    for index, host in enumerate(("host-0", "host-1"), 2):
+        mesh.add_worker(host)
+        mesh.simulator.pause(index, 1.0 if host == "host-0" else 4.0)
+
+    mesh.simulator.advance(0.8)
+
+    assert [State.ALIVE] * 2 == [s.machine.me.state for s in mesh.simulator.seats[:2]]
+    mesh.simulator.advance(5.0)
+    assert OLD == call(mesh, "host-0", "aget_many", KEYS)
 
 
 def test_workers_that_are_recycled_together_move_nothing(world):

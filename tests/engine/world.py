@@ -213,6 +213,9 @@ class _Handle:
     def list_staying(self) -> list[int]:
         return [s.life for s in self.list_seats() if not self.has_retired(s.me.epoch)]
 
+    def list_stopping(self) -> list[int]:
+        return [s.life for s in self.list_seats() if self.has_retired(s.me.epoch)]
+
 
 @dataclass
 class Loader:

@@ -85,9 +85,8 @@ def read_notice(since: float, noticed_at: float, *, is_told: bool) -> Notice | N
         # Assuming the earlier time could leave nothing of a short timeout.
         deadline = max(since, noticed_at - LEAVE_SHARE * timeout) + timeout
         started = (now - age for age in list_workers().values())
-        is_reload = (
-            sum(at > since - LOADING_TIMEOUT for at in started) >= worker.cfg.workers
-        )
+        if sum(at > since - LOADING_TIMEOUT for at in started) >= worker.cfg.workers:
+            return Notice(TOLD | Expect.RELOAD)
         # A worker that has outlived its deadline did not get its signal in a stop.
-        return Notice(TOLD, NEVER if is_reload or now > deadline else deadline)
+        return Notice(TOLD, NEVER if now > deadline else deadline)
     return Notice(RECYCLED if worker.cfg.workers > 1 else Expect.LOADING_WORKER)
