@@ -145,10 +145,10 @@ def test_a_backend_leaves_its_mark_quietly_once_the_owner_answers(
     finally:
         other_host.send_signal(signal.SIGCONT)
 
+    assert "answered as a miss" not in caplog.text
     read = partial(stage_marks.read_mark, runtime=runtime, kind=stage_marks.ALONE)
     until(lambda: all(map(read, regions)), 30)
     assert "on_unreachable" not in caplog.text
-    assert "answered as a miss" not in caplog.text
 
 
 def test_a_check_during_a_stop_creates_no_default_node(tmp_path, cluster, monkeypatch):
