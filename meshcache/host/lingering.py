@@ -84,7 +84,7 @@ def identify_server() -> int:
     return 0
 
 
-def list_workers() -> dict[int, float]:
+def list_workers(*, only_younger: bool = False) -> dict[int, float]:
     """Return the other workers of this process's server: their ages by their pids."""
     if not identify_server():
         return {}
@@ -95,8 +95,8 @@ def list_workers() -> dict[int, float]:
             status = _read_status(process)
             if int(status[_PARENT]) == os.getppid() and status[_STATE] != b"Z":
                 ages[int(process)] = now - int(status[_STARTED]) / tick
-    ages.pop(os.getpid(), None)
-    return ages
+    own = ages.pop(os.getpid(), now)
+    return {pid: age for pid, age in ages.items() if age < own or not only_younger}
 
 
 def _identify(pid: int) -> int:

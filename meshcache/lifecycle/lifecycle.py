@@ -494,8 +494,9 @@ class Lifecycle:
         """Return the notice for an exit that begins now."""
         notice = read_notice(is_told=is_told)
         if not (self.config.seeds and watcher.is_worker(self._kind)):
-            expects = notice.expects & ~(Expect.NEW_HOST | Expect.RELOAD)
-            notice = notice._replace(expects=expects)
+            notice = notice._replace(expects=notice.expects & ~Expect.NEW_HOST)
+        if (runtime := self._runtime) is None or runtime.store.shared.host_count <= 1:
+            notice = notice._replace(expects=notice.expects & ~Expect.RELOAD)
         return notice.limit(monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:

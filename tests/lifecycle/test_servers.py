@@ -53,7 +53,7 @@ def test_an_old_check_does_not_use_up_a_short_graceful_timeout(
     settings = SimpleNamespace(graceful_timeout=timeout, workers=1)
     worker = SimpleNamespace(pid=os.getpid(), cfg=settings, nr=0, max_requests=9)
     monkeypatch.setattr(gunicorn._Found, "worker", worker)
-    monkeypatch.setattr(gunicorn, "list_workers", dict)
+    monkeypatch.setattr(gunicorn, "list_workers", lambda **_: {})
     monkeypatch.setattr(notices, "_Checked", notices._Checked())
     for module in (gunicorn, notices):
         monkeypatch.setattr(module, "monotonic", lambda: now)

@@ -84,7 +84,7 @@ def read_notice(since: float, noticed_at: float, *, is_told: bool) -> Notice | N
         now, timeout = monotonic(), worker.cfg.graceful_timeout
         # Assuming the earlier time could leave nothing of a short timeout.
         deadline = max(since, noticed_at - LEAVE_SHARE * timeout) + timeout
-        started = (now - age for age in list_workers().values())
+        started = (now - age for age in list_workers(only_younger=True).values())
         if sum(at > since - LOADING_TIMEOUT for at in started) >= worker.cfg.workers:
             return Notice(TOLD | Expect.RELOAD)
         # A worker that has outlived its deadline did not get its signal in a stop.
