@@ -85,7 +85,10 @@ def identify_server() -> int:
 
 
 def list_workers(*, only_younger: bool = False) -> dict[int, float]:
-    """Return the other workers of this process's server: their ages by their pids."""
+    """Return the other workers of this process's server: their ages by their pids.
+
+    Ages are in seconds. With *only_younger*, those forked before this one are left out.
+    """
     if not identify_server():
         return {}
     now, tick = time.clock_gettime(time.CLOCK_BOOTTIME), os.sysconf("SC_CLK_TCK")

@@ -495,6 +495,7 @@ class Lifecycle:
         notice = read_notice(is_told=is_told)
         if not (self.config.seeds and watcher.is_worker(self._kind)):
             notice = notice._replace(expects=notice.expects & ~Expect.NEW_HOST)
+        # A lone host has no handover to avoid, so its old workers need not wait.
         if (runtime := self._runtime) is None or runtime.store.shared.host_count <= 1:
             notice = notice._replace(expects=notice.expects & ~Expect.RELOAD)
         return notice.limit(monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
