@@ -17,6 +17,7 @@ from meshcache.hashing import partition_of
 from meshcache.redaction import redact_key
 from meshcache.runtime.metrics.calls import MAX_SLOW_CALLS, CallLog, SlowCall
 from meshcache.store.layout import LEAVING_BIT
+from meshcache.store.store import Store
 from tests.conftest import _standing_nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -134,12 +135,18 @@ def test_a_wait_for_a_backup_is_logged(hosts, name, do):
 
 
 @pytest.mark.release_unless(do=["sync"])
-def test_a_wait_for_a_handover_is_logged(pair, name, do):
+def test_a_wait_for_a_handover_is_logged(pair, name, do, monkeypatch):
     cache, owner = pair[0].cache(name), pair[1]
     key = find_key(cache, owner.me)
     floors = owner.cache(name).region.bind().store.shared.floors
     partition = partition_of(cache.region.locate_key(None, key)[1])
-    floor = floors[partition]
+    floor, change = floors[partition], Store.change_partitions
+
+    def change_others(store, partitions, transition):
+        return change(store, [p for p in partitions if p != partition], transition)
+
+    # Or the owner's next heartbeat would find no receiver, and open it again.
+    monkeypatch.setattr(Store, "change_partitions", change_others)
     floors[partition] |= LEAVING_BIT  # As when it has been released to a new owner.
     with undone_later(lambda: floors.__setitem__(partition, floor)):
         do(cache, "set", key, 1)
