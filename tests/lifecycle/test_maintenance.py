@@ -264,6 +264,29 @@ def test_a_busy_node_checks_its_conditions_between_heartbeats(node, monkeypatch,
         until(is_checked_under_traffic)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("condition", "state", "words"),
+    [
+        ("withdrawn", {7: "web-2 is sick"}, "web-2 is sick"),
+        ("is_cut_off", True, "has lost all others"),
+    ],
+)
+def test_a_sick_or_lone_host_is_logged_before_the_next_interval(
+    node, monkeypatch, until, caplog, *, condition, state, words
+):
+    table = node._runner.maintenance
+    (row,) = (row for row in table._table if row.name == "log incidents")
+    row.task = row.task._replace(every=NEVER, after=())
+    row.event_at = row.due_at = -NEVER
+    table._wake()
+    until(lambda: row.due_at == NEVER)
+
+    monkeypatch.setattr(type(node._runtime), condition, state)
+
+    until(lambda: words in caplog.text)
+
+
 def test_an_abandoned_invalidation_is_urgent_until_it_is_checked(node, until):
     @node.cache("numbers").memoize()
     def double(number):

@@ -10,8 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshcache.lifecycle import lifecycle
 from meshcache.lifecycle.servers import gunicorn, notices
 from meshcache.lifecycle.servers.workers import is_serving
+from meshcache.lifecycle.shutdown import TOLD, Expect, Notice
 
 # Freeing a `threading.local` takes the lock that `sys._current_frames` holds.
 COLLECT_AT_EACH_ALLOCATION = """
@@ -65,3 +67,56 @@ def test_an_old_check_does_not_use_up_a_short_graceful_timeout(
 
     now = 100.95
     assert deadline == pytest.approx(notices.read_notice().deadline, abs=0.01)
+
+
+STOP_ONE_OF_TWO_CHILDREN = """
+import os, sys, time
+from types import SimpleNamespace
+from meshcache.clock import monotonic
+from meshcache.lifecycle.servers import gunicorn
+from meshcache.lifecycle.shutdown import Expect
+
+has_forked, forking = os.pipe()
+has_decided, deciding = os.pipe()
+for role in sys.argv[1:]:
+    if not os.fork():
+        os.close(forking)
+        os.read(has_forked, 1)
+        if role == "stopped":
+            settings = SimpleNamespace(graceful_timeout=30, workers=1)
+            gunicorn._Found.worker = SimpleNamespace(pid=os.getpid(), cfg=settings)
+            notice = gunicorn.read_notice(monotonic(), monotonic(), is_told=True)
+            print("reload" if Expect.RELOAD in notice.expects else "stop", flush=True)
+        os.close(deciding)
+        os.read(has_decided, 1)
+        os._exit(0)
+    time.sleep(0.05)  # The kernel records a start in ticks of 10 ms.
+os.close(forking)
+os.close(deciding)
+os.wait()
+os.wait()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize(
+    ("order", "expected"), [("other stopped", "stop"), ("stopped other", "reload")]
+)
+def test_only_a_process_that_was_forked_later_is_a_sign_of_a_reload(order, expected):
+    command = [sys.executable, "-c", STOP_ONE_OF_TWO_CHILDREN, *order.split()]
+
+    assert expected == subprocess.check_output(command, text=True).strip()
+
+
+@pytest.mark.slow
+def test_a_reload_is_awaited_only_beside_other_hosts(make_node, monkeypatch, until):
+    node, reload = make_node(host_lane=False), Notice(TOLD | Expect.RELOAD)
+    monkeypatch.setattr(lifecycle, "read_notice", lambda **_: reload)
+    assert Expect.RELOAD not in node._read_notice(is_told=True).expects
+
+    make_node(host_lane=False)
+
+    until(lambda: Expect.RELOAD in node._read_notice(is_told=True).expects)
+    monkeypatch.undo()
