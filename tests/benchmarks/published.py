@@ -39,6 +39,7 @@ COMMANDS = {
     "failing_host": "bench_failing_host.py",
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
+    "arguments": "bench_arguments.py",
     "identity": "bench_identity.py",
     "footprint": "bench_footprint.py --seconds 15",
     "migration": "bench_migration.py --keys 100000 --rounds 5",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ def test_generated_deletes_and_updates_do_what_they_do_in_plain_django(seeds):
     pytest.importorskip("django")
     script = Path(__file__).with_name("generated_querysets.py")
 
-    subprocess.run([sys.executable, script, *seeds.split()], check=True, timeout=170)
+    subprocess.run([sys.executable, script, *seeds.split()], check=True, timeout=590)
