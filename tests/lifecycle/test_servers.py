@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshcache.clock import NEVER
 from meshcache.lifecycle import lifecycle
 from meshcache.lifecycle.servers import gunicorn, notices
 from meshcache.lifecycle.servers.workers import is_serving
@@ -120,3 +121,27 @@ def test_a_reload_is_awaited_only_beside_other_hosts(make_node, monkeypatch, unt
 
     until(lambda: Expect.RELOAD in node._read_notice(is_told=True).expects)
     monkeypatch.undo()
+
+
+@pytest.mark.parametrize(
+    ("ages", "is_reload"),
+    [
+        pytest.param([90, 90, 5, 5, 5], True, id="a new set"),
+        pytest.param([90, 90, 0.1], True, id="a smaller set"),
+        pytest.param([90, 0.1], False, id="a recycled worker"),
+        pytest.param([99, 90, 5], False, id="a helper and a recycled worker"),
+    ],
+)
+def test_one_of_three_workers_has_no_deadline_in_a_reload(monkeypatch, ages, is_reload):
+    def list_workers(*, only_younger=False):
+        return dict(enumerate(age for age in ages if age < 80 or not only_younger))
+
+    settings = SimpleNamespace(graceful_timeout=10, workers=3)
+    worker = SimpleNamespace(pid=os.getpid(), cfg=settings)
+    monkeypatch.setattr(gunicorn._Found, "worker", worker)
+    monkeypatch.setattr(gunicorn, "list_workers", list_workers)
+    monkeypatch.setattr(gunicorn, "monotonic", lambda: 100)
+
+    notice = gunicorn.read_notice(100, 100, is_told=True)
+
+    assert (NEVER if is_reload else 110) == notice.deadline

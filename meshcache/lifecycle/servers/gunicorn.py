@@ -24,6 +24,9 @@ from meshcache.lifecycle.servers.stacks import (
 )
 from meshcache.lifecycle.shutdown import LEAVE_SHARE, RECYCLED, TOLD, Expect, Notice
 
+MAX_FORK_LEAD: Final = 1.0
+"""The seconds from the last fork of a reload to its signal for the old workers."""
+
 _WSGI_WORKERS: Final = {
     f"gunicorn.workers.{name}" for name in ("ggevent", "gthread", "sync")
 }
@@ -72,6 +75,17 @@ def is_stopping() -> bool:
     return is_master and is_in(list_main_calls(), "gunicorn.arbiter.stop")
 
 
+def _is_reload(workers: int, signal_age: float) -> bool:
+    """Return whether a new set has been forked to replace this many *workers*."""
+    leads = [age - signal_age for age in list_workers(only_younger=True).values()]
+    if sum(lead < LOADING_TIMEOUT for lead in leads) >= workers:
+        return True
+    # The new set may be smaller. Unlike recycling, it adds to the old workers.
+    return (
+        any(lead < MAX_FORK_LEAD for lead in leads) and len(list_workers()) >= workers
+    )
+
+
 def read_notice(since: float, noticed_at: float, *, is_told: bool) -> Notice | None:
     """Return the notice of a process that began to stop between these times.
 
@@ -84,8 +98,7 @@ def read_notice(since: float, noticed_at: float, *, is_told: bool) -> Notice | N
         now, timeout = monotonic(), worker.cfg.graceful_timeout
         # Assuming the earlier time could leave nothing of a short timeout.
         deadline = max(since, noticed_at - LEAVE_SHARE * timeout) + timeout
-        started = (now - age for age in list_workers(only_younger=True).values())
-        if sum(at > since - LOADING_TIMEOUT for at in started) >= worker.cfg.workers:
+        if _is_reload(worker.cfg.workers, now - since):
             return Notice(TOLD | Expect.RELOAD)
         # A worker that has outlived its deadline did not get its signal in a stop.
         return Notice(TOLD, NEVER if now > deadline else deadline)
