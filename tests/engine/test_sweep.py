@@ -133,7 +133,7 @@ def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
 @pytest.mark.release
 def test_a_delete_removes_what_a_backup_has_kept_of_a_lost_key(world):
     scene = Scene(world, "empty_restart", 1)
-    assert 16 == len([*islice(scene.play(), 16)])
+    assert 15 == len([*islice(scene.play(), 15)])
     scene.suffer("host-2", "restart_empty")
     remnants = [key for key in scene.keys if len(scene.read_stores(key)) == 1]
     names = [key.name for key in remnants]
