@@ -8,6 +8,7 @@ from meshcache.config import timers
 from meshcache.engine.replication import follower
 from meshcache.lifecycle.shutdown import RECYCLED, TOLD, UNEXPLAINED, Expect
 from meshcache.model import State
+from meshcache.sets import members
 from meshcache.testing.network import Conditions
 from tests.engine.calls import KEYS, OLD, call, settle
 
@@ -142,6 +143,33 @@ def test_a_worker_that_starts_in_a_handover_keeps_the_host(world, caplog):
     settle(mesh)
     assert OLD == call(mesh, "host-1", "aget_many", KEYS)
     assert "entries" not in caplog.text
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_worker_that_starts_during_a_release_loses_no_entry(world, replicas):
+    mesh, entries = fill(world, 2, 2, replicas=replicas), dict.fromkeys(range(800), 1)
+    call(mesh, "host-0", "aset_many", entries)
+    simulator, old = mesh.simulator, mesh.simulator.seats[0]
+    source, receiver = (mesh.runtime(seat).recovery.ledger for seat in simulator.seats)
+    simulator.worsen([1], [0], Conditions(delay=0.02))
+    mesh.stop_worker(old)
+    simulator.advance_until(
+        lambda: 1 in receiver.find_switching(), within=5.0, every=0.002
+    )
+    simulator.worsen([0], [1], Conditions(loss=1.0))  # It exits before it has replied.
+    simulator.advance(0.05)
+    simulator.pause(1, 1.5)
+
+    mesh.add_worker("host-0")
+    simulator.advance_until(
+        lambda: 1 in source.find_stranded(), within=1.0, every=0.002
+    )
+    # Real workers run in parallel, so a release can come just after the marking.
+    for partition in members(source.find_stranded()):
+        source.clear_marks(partition)
+
+    settle(mesh)
+    assert len(entries) == len(call(mesh, "host-1", "aget_many", entries))
 
 
 @pytest.mark.parametrize("seconds", [3.0, 5.0])

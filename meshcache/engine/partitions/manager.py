@@ -301,7 +301,8 @@ class PartitionManager:
     def drop_leftovers(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
         """Drop the old entries of partitions that return to this host.
 
-        One that is still leaving may be its receiver's only backup, so it is stranded.
+        One that is still leaving is stranded instead. Its receiver may have missed the
+        release, or have no other backup.
         """
         ledger, get_state = self._ledger, self.store.shared.get_state
 
@@ -309,7 +310,7 @@ class PartitionManager:
             state = state_of(word)
             if state not in _LEFTOVERS or ledger.is_dormant(partition):
                 return word
-            if state is State.LEAVING and self.ownership.replication_enabled:
+            if state is State.LEAVING:
                 ledger.mark_stranded(partition)
                 return word
             return apply_event(word, PartitionEvent.FORGET)
