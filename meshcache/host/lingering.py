@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -84,16 +84,20 @@ def identify_server() -> int:
     return 0
 
 
-def list_workers(*, only_younger: bool = False) -> dict[int, float]:
+def list_workers(
+    among: Iterable[int | None] | None = None, *, only_younger: bool = False
+) -> dict[int, float]:
     """Return the other workers of this process's server: their ages by their pids.
 
-    Ages are in seconds. With *only_younger*, those forked before this one are left out.
+    Ages are in seconds. This reads a file for each process of the machine, or for each
+    pid *among* the given ones. *only_younger* leaves out those forked before this one.
     """
     if not identify_server():
         return {}
     now, tick = time.clock_gettime(time.CLOCK_BOOTTIME), os.sysconf("SC_CLK_TCK")
     ages: dict[int, float] = {}
-    for process in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - names
+    pids = os.listdir("/proc") if among is None else (os.getpid(), *among)  # noqa: PTH208 - names
+    for process in filter(str.isdigit, map(str, pids)):
         with suppress(OSError, ValueError, IndexError):
             status = _read_status(process)
             if int(status[_PARENT]) == os.getppid() and status[_STATE] != b"Z":

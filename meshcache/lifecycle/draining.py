@@ -47,12 +47,13 @@ class HostView(View):
     def __init__(
         self,
         runtime: Runtime,
-        list_workers: Callable[[], dict[int, float]] = lingering.list_workers,
+        list_workers: Callable[..., dict[int, float]] = lingering.list_workers,
     ) -> None:
         self.max_bytes = runtime.store.shared.max_bytes
         self._runtime = runtime
         self._handle = runtime.handle
         self._list_workers = list_workers
+        self._loading: list[int] = []
 
     def is_alone(self) -> bool:
         return self._runtime.alone
@@ -73,13 +74,19 @@ class HostView(View):
     def has_loading_worker(self, *, is_reload: bool) -> bool:
         own_age = NEVER if is_reload else monotonic() - self._runtime.started_at
         limit, stopping = min(LOADING_TIMEOUT, own_age), self._handle.list_stopping()
-        ages = self._list_workers().items()
-        return any(age < limit and pid not in stopping for pid, age in ages)
+
+        def list_loading(among: list[int] | None) -> list[int]:
+            ages = self._list_workers(among).items()
+            return [pid for pid, age in ages if age < limit and pid not in stopping]
+
+        # A search of all processes takes CPU time from the workers that are loading.
+        self._loading = list_loading(self._loading) or list_loading(None)
+        return bool(self._loading)
 
     def has_staying_worker(self) -> bool:
         if self.is_last():
             return False
-        return not self._list_workers().keys().isdisjoint(self._handle.list_staying())
+        return bool(self._list_workers(self._handle.list_staying()))
 
     def has_unmet_sibling(self) -> bool:
         if self._runtime.config.observer or self.is_last() or self.has_replacement():

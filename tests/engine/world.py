@@ -448,11 +448,12 @@ class World:
     ) -> list[int]:
         """Begin production's stop. The list gets the number of partitions left."""
 
-        def list_workers() -> dict[int, float]:
+        def list_workers(among: Sequence[int] | None) -> dict[int, float]:
             now, loading = self.simulator.now, self.loading_since.get(seat.host)
             ages = {} if loading is None else {0: now - loading}
             others = (s for s in runtime.handle.list_seats() if s is not seat)
-            return ages | {s.life: self._now(s) - s.machine.started_at for s in others}
+            ages |= {s.life: self._now(s) - s.machine.started_at for s in others}
+            return {p: age for p, age in ages.items() if among is None or p in among}
 
         def stop(_seat: Seat) -> Generator[Any, Any, int]:
             if seat.paused_until:

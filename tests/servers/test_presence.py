@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from meshcache import Cache, Node, State
+from meshcache.config.timers import LOADING_TIMEOUT
 from meshcache.engine.replication import follower
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
@@ -287,9 +288,14 @@ def test_script_does_not_take_a_nodes_ports_for_a_servers(shop, address, free_po
 
 def test_old_worker_serves_until_a_slow_one_has_loaded(shop, address, other, until):
     (shop.at / "slow.py").write_text(
-        "import os, time\n"
-        "time.sleep(5 * os.path.exists('reloaded'))\n"
+        "import os, sys, time\n"
+        "loaded_at = time.monotonic() + 5 * os.path.exists('reloaded')\n"
         "from quiet_app import wsgi\n"
+        "sys.addaudithook(\n"
+        "    lambda *event: event == ('os.listdir', ('/proc',))\n"
+        "    and os.write(2, b'searching all processes\\n')\n"
+        ")\n"
+        "time.sleep(max(0, loaded_at - time.monotonic()))\n"
     )
     command = f"gunicorn --bind 127.0.0.1:{shop.port} --graceful-timeout 3 slow:wsgi"
     server = shop.start(command.split(), STYLE="django")
@@ -298,10 +304,15 @@ def test_old_worker_serves_until_a_slow_one_has_loaded(shop, address, other, unt
     (old,) = (m.node_id for m in other.members() if m.node_id != other.me.node_id)
 
     (shop.at / "reloaded").touch()
+    gives_up_at = time.monotonic() + LOADING_TIMEOUT
     server.signal(signal.SIGHUP)
 
     until(lambda: not any(m.node_id == old and m.routable for m in other.members()), 90)
-    assert 2 == count_owners(other)
+    if time.monotonic() >= gives_up_at:
+        raise TimeoutError(f"the new worker has not joined in time:\n{read_log(shop)}")
+    assert 2 == sum(member.routable for member in other.members()), read_log(shop)
+    # A search at each step of the wait would take CPU time from the new worker.
+    assert 0 < read_log(shop).count("searching all processes") < 10
 
 
 def test_django_without_the_app_is_told_to_add_it(shop, address, until):
