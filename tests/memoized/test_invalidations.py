@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 
 import pytest
@@ -58,10 +59,11 @@ def test_a_commit_sends_one_write_and_one_broadcast(node, monkeypatch):
     commit({one: [-1], two: [-1], many: [-1]})
     read_all()
     connections, sent = node.cache("shop").region.bind().connections, Counter()
-    exchange = type(connections).exchange
+    exchange, caller = type(connections).exchange, threading.current_thread()
 
     def count(self, parts, deadline):
-        sent.update(part.kind for part in parts)
+        if threading.current_thread() is caller:  # The check of identities writes too.
+            sent.update(part.kind for part in parts)
         return exchange(self, parts, deadline)
 
     monkeypatch.setattr(type(connections), "exchange", count)
