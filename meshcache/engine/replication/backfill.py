@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Final, final
+from typing import Final, cast, final
 
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
@@ -75,7 +75,21 @@ class Backfill(Follower):
         return [other.merge for other in self._backfills if other is not self]
 
     def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
-        """Start serving the released partitions, and return those that are new here."""
+        """Start serving the released partitions, and return those that are new here.
+
+        This stops as soon as a sibling is the mover. It would discard the entries that
+        the sibling has fetched, and neither node would fetch them again.
+        """
+        steps = self._begin_merge(release)
+        while self.is_mover():
+            try:
+                pause = next(steps)
+            except StopIteration as end:
+                return cast("list[int]", end.value)
+            yield pause
+        raise LockUnavailable
+
+    def _begin_merge(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         if self._manager.outbox.is_catching_up:
             raise LockUnavailable  # The claim has crossed a backlog, and is repeated.
         released = release.histories.keys()

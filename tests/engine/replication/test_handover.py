@@ -6,9 +6,11 @@ import pytest
 
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import Ownership
+from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.follower import FlowControl
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import Departures, StreamSource
+from meshcache.engine.roles import TERM_SECONDS
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
@@ -296,6 +298,39 @@ def test_a_sibling_continues_a_handover_after_its_node_dies(world, taken_first):
 
     (left,) = set(here) - set(movers)
     assert [b"value"] * len(KEYS) == values(mesh, left)
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("is_merging", [False, True])
+def test_a_paused_mover_discards_nothing_that_its_sibling_has_fetched(
+    world, taken_first, monkeypatch, replicas, is_merging
+):
+    """It is paused before the reply to its claim, or in a wait for a lock after it."""
+    mesh = world(replicas=replicas, request_timeout=10)  # The reply still counts.
+    filled(mesh, 1, hosts=1)
+    simulator, mover = mesh.simulator, join(mesh, hosts=2)
+    find_keeper, waits = Backfill.find_keeper, []
+
+    def find_after_wait(backfill, state):
+        waits.append(simulator.now)
+        yield 0.01
+        return (yield from find_keeper(backfill, state))
+
+    monkeypatch.setattr(Backfill, "find_keeper", find_after_wait)
+    simulator.advance_until(
+        lambda: waits if is_merging else mesh.states("host-0")[State.LEAVING],
+        within=10.0,
+        every=0.0001,
+    )
+    seconds = TERM_SECONDS[Role.HANDOVER] + 1.0
+    simulator.pause(mover.index, seconds)
+    mesh.add_worker("host-1")
+    simulator.advance(seconds - 0.01)
+    assert arriving(mesh, "host-1")
+    assert 50 < mesh.places["host-1"].store.stats(1)["entries"]
+
+    simulator.advance_until(mesh.settled, within=60.0)
+    assert [b"value"] * len(KEYS) == values(mesh, 0)
 
 
 def test_partitions_released_during_a_batch_are_fetched_too(
