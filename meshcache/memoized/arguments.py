@@ -32,6 +32,8 @@ _DEFINED: Final = f"{RESERVED_PREFIX}defined"
 _PAIRS: Final = f"{RESERVED_PREFIX}pairs"
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_CONTAINER: Final = re.compile(r"\b(dict|list|set|tuple)\[[^][]*\]", re.IGNORECASE)
+"""An annotation such as `dict[str, Any]`, whose items say nothing of the argument."""
 RECEIVER_NAMES: Final = frozenset({"self", "cls"})
 """Names of a first argument that may identify itself with `__cache_key__`."""
 
@@ -144,25 +146,33 @@ class Binder:
             for p in self._kept
         )
 
-    def is_ignored_in_place(self, place: int, cls: type) -> bool:
+    def is_ignored_in_place(self, place: int, cls: type, count: int) -> bool:
         """Return whether only an ignored parameter can get a *cls* that is at *place*.
 
-        The annotations must show it, because a decorator may shift it to a later one.
+        The annotations must show it, because a decorator may shift it to a later one,
+        as far as there is room for all *count* positional arguments.
         """
         names, annotated = {base.__name__ for base in cls.__mro__}, self._annotated
         if place >= len(annotated) or names.isdisjoint(annotated[place][1]):
             return False
-        names |= {"Any", inspect.Parameter.empty.__name__}
-        return not any(is_kept and names & own for is_kept, own in annotated[place:])
+        has_limit = annotated[-1][0].kind in POSITIONAL
+        end = place + len(annotated) - count + 1 if has_limit else None
+        return not any(
+            p.name in self.kept and own & {"Any", *names}
+            for p, own in annotated[place:end]
+        )
+
+    def may_be_ignored(self, place: int, cls: type) -> bool:
+        """Return whether the parameter at *place* is ignored, and can get a *cls*."""
+        names = {"Any", *(base.__name__ for base in cls.__mro__)}
+        found = self._annotated[place : place + 1]
+        return any(p.name in self._ignored and own & names for p, own in found)
 
     @cached_property
-    def _annotated(self) -> list[tuple[bool, set[str]]]:
-        """Whether each positional parameter is kept, and its annotation's names."""
-        return [
-            (p.name in self.kept, {*re.findall(r"\w+", str(p.annotation))})
-            for p in self._parameters
-            if p.kind <= p.VAR_POSITIONAL
-        ]
+    def _annotated(self) -> list[tuple[Parameter, set[str]]]:
+        """Each positional parameter, and the names of the classes that it takes."""
+        positional = (p for p in self._parameters if p.kind <= p.VAR_POSITIONAL)
+        return [(p, _list_class_names(p)) for p in positional]
 
     def encode(self, bound: Bound) -> bytes | Detailed:
         """Return the encoding of a canonical tuple.
@@ -254,6 +264,15 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
         options["annotation_format"] = Format.FORWARDREF
     return inspect.signature(function, **options)
+
+
+def _list_class_names(parameter: Parameter) -> set[str]:
+    """Return the names in an annotation, or else the type of a default such as 10."""
+    if parameter.annotation is parameter.empty:
+        cls = type(parameter.default)
+        return {cls.__name__ if cls in {bool, int, float, str} else "Any"}
+    text = _CONTAINER.sub(r"\1", str(parameter.annotation))
+    return {*re.findall(r"\w+", text)}
 
 
 def _read_parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:

@@ -38,6 +38,7 @@ from meshcache.codec.keys import (
 )
 from meshcache.codec.scalars import find_standard_class
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
+from meshcache.config.notices import log_notice
 from meshcache.errors import KeyRefused
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.interrupts import is_interrupt
@@ -47,6 +48,7 @@ from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.lookups import PLAIN_TYPES, are_plain
 from meshcache.operations.options import Settings
 from meshcache.operations.region import MIN_CALL_KEY
+from meshcache.redaction import describe_callable
 
 Spelling: TypeAlias = tuple[int | str | bytes, ...]
 
@@ -112,6 +114,7 @@ class CallKeys:
 
     def __init__(self, function: Callable[..., Any], settings: Settings) -> None:
         self.binder: Final = Binder(function, settings.ignore)
+        self._name = describe_callable(function)
         self._make_key = settings.key
         if is_invalid_key(settings.key):
             self._make_key = partial(_refuse_key, settings.key)
@@ -216,15 +219,31 @@ class CallKeys:
             self.binder.bind(None, *args, **kwargs)
         except TypeError:
             return
-        start = self.binder.first in RECEIVER_NAMES
+        binder, start = self.binder, self.binder.first in RECEIVER_NAMES
         for place, argument in enumerate(args[start:], start):
             cls = type(argument)
-            is_in_place = cls not in _DATA_TYPES and self.binder.is_ignored_in_place(
-                place, cls
+            is_ignorable = (
+                cls not in _DATA_TYPES
+                and binder.may_be_ignored(place, cls)
+                and not is_cache_key(argument)
             )
-            if not is_in_place or is_cache_key(argument):
-                with suppress(KeyRefused):
-                    yield encode_briefly(argument)
+            if is_ignorable and binder.is_ignored_in_place(place, cls, len(args)):
+                continue
+            with suppress(KeyRefused):
+                yield encode_briefly(argument)
+                if is_ignorable:
+                    self._warn_of_counted_argument(cls, args, kwargs)
+
+    def _warn_of_counted_argument(
+        self, cls: type, args: Bound, kwargs: dict[str, Any]
+    ) -> None:
+        with suppress(TypeError):  # The decorator does insert arguments.
+            self.binder.bind(*args, **kwargs)
+            log_notice(
+                f"{self._name}: ignore= cannot leave out a {cls.__name__} that is "
+                "passed by position, because a decorator may shift it to another "
+                "parameter, so each has its own results; pass it by keyword"
+            )
 
     def encode(self, call: Call) -> bytes | Detailed:
         """Return the encoding of the canonical arguments of *call*."""

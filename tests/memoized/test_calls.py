@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache, wraps
 from inspect import signature
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -111,6 +112,57 @@ def test_an_annotated_object_stays_ignored_beneath_a_decorator(cache, cls):
 
     assert ["tea", "tea"] == [cached(cls(name), "tea") for name in "ab"]
     assert 1 == cached.cache_info().misses
+
+
+def search_page(visitor: Visitor, text: str, sort=None):
+    return text
+
+
+def search_pages(visitor: Visitor, text: str, limit=10, offset=0):
+    return text
+
+
+def search_where(
+    visitor: Visitor, text: str, filters: dict[str, Any] | None = None, n=0
+):
+    return text
+
+
+@pytest.mark.parametrize("search", [search_page, search_pages, search_where])
+def test_an_object_stays_ignored_if_it_cannot_reach_a_parameter_for_it(
+    cache, caplog, search
+):
+    cached = cache.memoize(ignore="visitor")(pass_on(search))
+
+    assert ["tea", "tea"] == [cached(Visitor(name), "tea") for name in "ab"]
+    assert (1, "") == (cached.cache_info().misses, caplog.text)
+
+
+def test_an_object_counts_if_two_injected_arguments_may_have_shifted_it(cache):
+    def greet(host: Visitor, greeting: str = "", *guests):
+        return guests[0].name
+
+    function = pass_on(greet, Visitor("host"), "hello")
+    cached = cache.memoize(name="f", ignore="host")(function)
+
+    assert ["a", "b"] == [cached(Visitor(name)) for name in "ab"]
+
+
+def test_a_warning_says_how_to_ignore_an_object_that_counts(cache, caplog):
+    def find(visitor, text, sort=None):
+        return "found"
+
+    cached = cache.memoize(name="f", ignore="visitor")(pass_on(find))
+    injected = cache.memoize(name="g", ignore="visitor")(pass_on(find, None))
+    injected(Customer("a"))
+    for name in "ab":
+        cached(visitor=Visitor(name), text="tea")
+    assert (1, "") == (cached.cache_info().misses, caplog.text)
+
+    for name in "ab":
+        cached(Visitor(name), "tea")
+
+    assert 1 == caplog.text.count("find: ignore= cannot leave out a Visitor")
 
 
 @pytest.mark.parametrize("guest", ["Customer | None", Visitor, "Any", object, None])
