@@ -51,7 +51,10 @@ def test_every_thread_based_async_method_is_overridden():
     assert set() == in_threads - set(vars(MeshCache)) - {"aincr_version"}
 
 
-def test_async_methods_run_on_the_loop(cache):
+def test_async_methods_run_on_the_loop(cache, runner, monkeypatch):
+    def refuse(_executor: object, function: object, *_args: object) -> None:
+        pytest.fail(f"{function} was handed to a thread")
+
     async def use() -> dict:
         await cache.aset("a", 1)
         await cache.aadd("b", [2])
@@ -61,10 +64,11 @@ def test_async_methods_run_on_the_loop(cache):
         await cache.adelete("b")
         return await cache.aget_many(["a", "b", "c"])
 
-    before = threading.enumerate()
+    monkeypatch.setattr(runner.get_loop(), "run_in_executor", refuse)
+    before = set(threading.enumerate())  # Those of earlier tests can end at any time.
 
-    assert {"a": 2, "c": "MainThread"} == asyncio.run(use())
-    assert before == threading.enumerate()
+    assert {"a": 2, "c": "MainThread"} == runner.run(use())
+    assert before >= set(threading.enumerate())
 
 
 def test_concurrent_get_or_set_calls_the_default_once(cache, together):
