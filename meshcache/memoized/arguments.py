@@ -14,11 +14,24 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from inspect import Parameter
-from typing import Any, Final, NoReturn, TypeAlias, final
+from types import UnionType
+from typing import (
+    Any,
+    Final,
+    ForwardRef,
+    Literal,
+    NoReturn,
+    TypeAlias,
+    Union,
+    final,
+    get_args,
+    get_origin,
+)
 
 from meshcache.clock import register_generated
 from meshcache.codec.keys import MAX_KEY_BYTES, Detailed, encode_argument, strip_details
 from meshcache.errors import ConfigError, KeyRefused
+from meshcache.memoized.return_types import resolve_hint
 
 RESERVED_PREFIX: Final = "_mesh_"
 """The prefix of the names that generated functions use internally."""
@@ -32,8 +45,6 @@ _DEFINED: Final = f"{RESERVED_PREFIX}defined"
 _PAIRS: Final = f"{RESERVED_PREFIX}pairs"
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-_CONTAINER: Final = re.compile(r"\b(dict|list|set|tuple)\[[^][]*\]", re.IGNORECASE)
-"""An annotation such as `dict[str, Any]`, whose items say nothing of the argument."""
 RECEIVER_NAMES: Final = frozenset({"self", "cls"})
 """Names of a first argument that may identify itself with `__cache_key__`."""
 
@@ -146,33 +157,34 @@ class Binder:
             for p in self._kept
         )
 
-    def is_ignored_in_place(self, place: int, cls: type, count: int) -> bool:
-        """Return whether only an ignored parameter can get a *cls* that is at *place*.
+    def find_ignored(self, place: int, cls: type) -> str | None:
+        """Return the name of an ignored parameter at *place* that may take a *cls*."""
+        for each, hint in self._positional[place : place + 1]:
+            if each.name in self._ignored and _accepts(hint, cls) is not False:
+                return each.name
+        return None
 
-        The annotations must show it, because a decorator may shift it to a later one,
-        as far as there is room for all *count* positional arguments.
+    def is_in_place(self, place: int, cls: type, count: int) -> bool:
+        """Return whether the annotations show that a *cls* is meant for *place*.
+
+        A decorator may shift it to a later parameter, as far as there is room for all
+        *count* positional arguments.
         """
-        names, annotated = {base.__name__ for base in cls.__mro__}, self._annotated
-        if place >= len(annotated) or names.isdisjoint(annotated[place][1]):
-            return False
-        has_limit = annotated[-1][0].kind in POSITIONAL
-        end = place + len(annotated) - count + 1 if has_limit else None
-        return not any(
-            p.name in self.kept and own & {"Any", *names}
-            for p, own in annotated[place:end]
+        positional = self._positional
+        has_limit = positional[-1][0].kind in POSITIONAL
+        end = place + len(positional) - count + 1 if has_limit else None
+        return bool(_accepts(positional[place][1], cls)) and all(
+            _accepts(hint, cls) is False
+            for p, hint in positional[place:end]
+            if p.name in self.kept
         )
 
-    def may_be_ignored(self, place: int, cls: type) -> bool:
-        """Return whether the parameter at *place* is ignored, and can get a *cls*."""
-        names = {"Any", *(base.__name__ for base in cls.__mro__)}
-        found = self._annotated[place : place + 1]
-        return any(p.name in self._ignored and own & names for p, own in found)
-
     @cached_property
-    def _annotated(self) -> list[tuple[Parameter, set[str]]]:
-        """Each positional parameter, and the names of the classes that it takes."""
+    def _positional(self) -> list[tuple[Parameter, object]]:
+        """Each positional parameter, and its resolved annotation."""
+        scope = getattr(inspect.unwrap(self._function), "__globals__", {})
         positional = (p for p in self._parameters if p.kind <= p.VAR_POSITIONAL)
-        return [(p, _list_class_names(p)) for p in positional]
+        return [(p, _read_hint(p, scope)) for p in positional]
 
     def encode(self, bound: Bound) -> bytes | Detailed:
         """Return the encoding of a canonical tuple.
@@ -266,13 +278,29 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function, **options)
 
 
-def _list_class_names(parameter: Parameter) -> set[str]:
-    """Return the names in an annotation, or else the type of a default such as 10."""
-    if parameter.annotation is parameter.empty:
-        cls = type(parameter.default)
-        return {cls.__name__ if cls in {bool, int, float, str} else "Any"}
-    text = _CONTAINER.sub(r"\1", str(parameter.annotation))
-    return {*re.findall(r"\w+", text)}
+def _read_hint(parameter: Parameter, scope: dict[str, Any]) -> object:
+    """Return a resolved annotation, or else `float` for a default such as 10."""
+    if parameter.annotation is not parameter.empty:
+        return resolve_hint(parameter.annotation, scope)
+    return float if type(parameter.default) in {int, float} else Any
+
+
+def _accepts(hint: Any, cls: type) -> bool | None:
+    """Return whether an annotation accepts a *cls*, or None if it does not tell."""
+    origin = get_origin(hint) or getattr(hint, "__supertype__", hint)
+    if origin is Union or origin is UnionType:
+        answers = {_accepts(each, cls) for each in get_args(hint)}
+        return True in answers or (None if None in answers else False)
+    if origin is Literal:
+        return False
+    if isinstance(hint, str | ForwardRef):  # It is imported only for type checkers.
+        names = re.findall(r"\w+", str(hint))
+        return any(base.__name__ in names for base in cls.__mro__) or None
+    is_numeric = origin is float and hasattr(cls, "__truediv__")  # such as an array
+    if origin is not Any and not is_numeric:
+        with suppress(TypeError):  # A protocol or a type variable.
+            return issubclass(cls, origin)
+    return None
 
 
 def _read_parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:

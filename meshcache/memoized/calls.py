@@ -222,27 +222,25 @@ class CallKeys:
         binder, start = self.binder, self.binder.first in RECEIVER_NAMES
         for place, argument in enumerate(args[start:], start):
             cls = type(argument)
-            is_ignorable = (
-                cls not in _DATA_TYPES
-                and binder.may_be_ignored(place, cls)
-                and not is_cache_key(argument)
-            )
-            if is_ignorable and binder.is_ignored_in_place(place, cls, len(args)):
+            name = None if cls in _SCALARS else binder.find_ignored(place, cls)
+            if name and is_cache_key(argument):
+                name = None
+            if name and binder.is_in_place(place, cls, len(args)):
                 continue
             with suppress(KeyRefused):
                 yield encode_briefly(argument)
-                if is_ignorable:
-                    self._warn_of_counted_argument(cls, args, kwargs)
+                if name:
+                    self._warn_of_counted_argument(name, args, kwargs)
 
     def _warn_of_counted_argument(
-        self, cls: type, args: Bound, kwargs: dict[str, Any]
+        self, name: str, args: Bound, kwargs: dict[str, Any]
     ) -> None:
         with suppress(TypeError):  # The decorator does insert arguments.
             self.binder.bind(*args, **kwargs)
             log_notice(
-                f"{self._name}: ignore= cannot leave out a {cls.__name__} that is "
-                "passed by position, because a decorator may shift it to another "
-                "parameter, so each has its own results; pass it by keyword"
+                f"{self._name}: the positional argument in the place of {name} counts "
+                "despite ignore=, because a decorator may shift it to another "
+                f"parameter; if it is meant for {name}, pass it by keyword"
             )
 
     def encode(self, call: Call) -> bytes | Detailed:

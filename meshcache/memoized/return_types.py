@@ -180,7 +180,7 @@ def _resolve_hints(target: Any) -> dict[str, Any]:
         module = sys.modules.get(target.__module__)
         scope = getattr(target, "__globals__", None) or vars(module)
     return {
-        name: _resolve_hint(hint, scope)
+        name: resolve_hint(hint, scope)
         for name, hint in _read_annotations(target).items()
     }
 
@@ -197,7 +197,8 @@ def _read_annotations(value: Any) -> dict[str, Any]:
         raise
 
 
-def _resolve_hint(annotation: object, scope: dict[str, Any]) -> object:
+def resolve_hint(annotation: object, scope: dict[str, Any]) -> object:
+    """Return what an annotation means, or itself if it names something undefined."""
     holder = SimpleNamespace(__annotations__={"it": annotation})
     try:
         return get_type_hints(holder, scope)["it"]

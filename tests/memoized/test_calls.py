@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache, wraps
 from inspect import signature
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any, Literal, NewType, Protocol, TypeVar
 
 import pytest
 
@@ -162,10 +162,73 @@ def test_a_warning_says_how_to_ignore_an_object_that_counts(cache, caplog):
     for name in "ab":
         cached(Visitor(name), "tea")
 
-    assert 1 == caplog.text.count("find: ignore= cannot leave out a Visitor")
+    assert 1 == caplog.text.count(
+        "find: the positional argument in the place of visitor"
+    )
 
 
-@pytest.mark.parametrize("guest", ["Customer | None", Visitor, "Any", object, None])
+class Named(Protocol):
+    name: str
+
+
+T = TypeVar("T")
+Guest = Annotated[Visitor, "from the session"]
+Number = NewType("Number", int)
+
+
+@pytest.mark.parametrize("text", [str, "Number | None", Literal["tea"], list[Visitor]])
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        ("Guest", lambda visitor: visitor),
+        ("Visitor | Undefined", lambda visitor: visitor),
+        ("dict[str, Any]", lambda visitor: {"user": visitor}),
+    ],
+)
+def test_an_alias_or_a_container_of_objects_stays_ignored(
+    cache, caplog, hint, wrap, text
+):
+    def search(visitor, text, limit=10):
+        return text
+
+    search.__annotations__.update(visitor=hint, text=text)
+    cached = cache.memoize(name="f", ignore="visitor")(pass_on(search))
+
+    assert ["tea", "tea"] == [cached(wrap(Visitor(name)), "tea") for name in "ab"]
+    assert (1, "") == (cached.cache_info().misses, caplog.text)
+
+
+@pytest.mark.parametrize("hint", [Named, T, "Undefined"])
+def test_an_annotation_that_does_not_tell_gets_a_warning(cache, caplog, hint):
+    def search(visitor, text: str, limit: int = 10):
+        return text
+
+    search.__annotations__["visitor"] = hint
+    search.__qualname__ = f"search_for_{hint}"  # A warning appears only once.
+    cache.memoize(name="f", ignore="visitor")(pass_on(search))(Visitor("a"), "tea")
+
+    assert "if it is meant for visitor, pass it by keyword" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("default", "hints"), [(1, {}), (1.0, {}), (False, {}), (1.0, {"weights": float})]
+)
+def test_an_array_counts_if_it_may_have_replaced_a_scalar(cache, default, hints):
+    numpy = pytest.importorskip("numpy")
+
+    def scale(base, weights=default):
+        return float((base * weights).sum())
+
+    scale.__annotations__.update(hints, base=numpy.ndarray)
+    cached = cache.memoize(name="f", ignore="base")(pass_on(scale, numpy.ones(2)))
+
+    assert [0.0, 2.0] == [cached(numpy.zeros(2)), cached(numpy.ones(2))]
+
+
+@pytest.mark.parametrize(
+    "guest",
+    ["Customer | None", "Guest", "Undefined", Visitor, Named, T, "Any", object, None],
+)
 def test_an_object_counts_if_an_injected_argument_may_have_shifted_it(cache, guest):
     def greet(host: Customer, guest=None):
         return guest.name
