@@ -45,6 +45,8 @@ _DEFINED: Final = f"{RESERVED_PREFIX}defined"
 _PAIRS: Final = f"{RESERVED_PREFIX}pairs"
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_UNRESOLVED: Final = (str, ForwardRef)
+"""The types of an annotation whose class is imported only for type checkers."""
 RECEIVER_NAMES: Final = frozenset({"self", "cls"})
 """Names of a first argument that may identify itself with `__cache_key__`."""
 
@@ -293,7 +295,7 @@ def _accepts(hint: Any, cls: type) -> bool | None:
         return True in answers or (None if None in answers else False)
     if origin is Literal:
         return False
-    if isinstance(hint, str | ForwardRef):  # It is imported only for type checkers.
+    if isinstance(hint, _UNRESOLVED):
         names = re.findall(r"\w+", str(hint))
         return any(base.__name__ in names for base in cls.__mro__) or None
     is_numeric = origin is float and hasattr(cls, "__truediv__")  # such as an array

@@ -183,9 +183,10 @@ Number = NewType("Number", int)
         ("Guest", lambda visitor: visitor),
         ("Visitor | Undefined", lambda visitor: visitor),
         ("dict[str, Any]", lambda visitor: {"user": visitor}),
+        ("tuple[str, ...]", lambda visitor: (visitor.name,) * 50_000),
     ],
 )
-def test_an_alias_or_a_container_of_objects_stays_ignored(
+def test_an_alias_or_a_container_that_is_no_key_stays_ignored(
     cache, caplog, hint, wrap, text
 ):
     def search(visitor, text, limit=10):
