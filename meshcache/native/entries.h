@@ -82,6 +82,7 @@ enum {
     WORD_SCAN_UNTIL,
     WORD_SCAN_EXPIRED,
     WORD_SHRINKS,
+    WORD_RELOCATING,
     WORD_EXPIRIES = 64,
     WORD_SAMPLES = 192,
     WORD_MISSES = 256,
@@ -765,6 +766,8 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
             return LOOK_TORN; /* The key has moved to another set. */
         if (!entries_is_key(self, offset, key, length)) {
             __atomic_thread_fence(__ATOMIC_ACQUIRE);
+            if (!offset && load(self->words + WORD_RELOCATING) == (hashed | 1))
+                return LOOK_TORN;
             if (offset != __atomic_load_n(&self->index[slot].offset, __ATOMIC_ACQUIRE))
                 return LOOK_TORN; /* Relocated, and its old bytes are in use again. */
             continue;

@@ -128,8 +128,12 @@ relocate_entry(entries *self, int ring, int target, size_t slot, uint64_t size)
     uint64_t meta = meta_at(self, offset) | RELOCATED;
     uint64_t tail = self->words[ring + TAIL] + size;
     uint64_t head = 0;
-    if (ring_room(self, target, size, 0)) {
+    int overlaps = ring_room(self, target, size, 0);
+    if (overlaps) {
+        const uint8_t *key = NULL;
+        size_t length = entries_key_at(self, offset, &key);
         meta ^= RELOCATED;
+        store(self->words + WORD_RELOCATING, hash_of(key, length) | 1);
         __atomic_store_n(&self->index[slot].offset, 0, __ATOMIC_RELEASE);
         store(self->words + ring + TAIL, tail);
     }
@@ -138,6 +142,8 @@ relocate_entry(entries *self, int ring, int target, size_t slot, uint64_t size)
     memcpy(to, &meta, sizeof meta);
     uint32_t placed = ring_close(self, target, size, head, to);
     __atomic_store_n(&self->index[slot].offset, placed, __ATOMIC_RELEASE);
+    if (overlaps)
+        store(self->words + WORD_RELOCATING, 0);
     store(self->words + ring + TAIL, tail);
     entries_count(self, ring == target ? REINSERTED : PROMOTED, 1);
     self->worked += MOVE_COST + size;

@@ -87,6 +87,8 @@ segment_enter(segment *self)
     self->entries.worked = 0;
     if (self->entries.words[WORD_USED_SETS] & MOVING)
         finish_move(&self->entries);
+    if (self->entries.words[WORD_RELOCATING])
+        store(self->entries.words + WORD_RELOCATING, 0);
     return 1;
 }
 

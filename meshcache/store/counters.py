@@ -38,7 +38,7 @@ class StoreCounters(SegmentCounters):
     )
     copies_reserved: int = gauge("taken for copies so far, up to `copy_bytes`", "bytes")
     processes: int = gauge("processes that share the store")
-    checksum_misses: int = counter("reads that missed because of a concurrent write")
+    checksum_misses: int = counter("reads that a concurrent write disturbed")
     lock_retries: int = counter("retries of a segment's lock")
 
 

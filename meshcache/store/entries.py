@@ -4,6 +4,10 @@
 key. Then it checks the expiry, the partition's floor, and the marks of the entry's
 cache and tags. A read that a writer disturbed is repeated.
 
+**An entry that is moved over its own bytes** is out of the index meanwhile. The word
+`RELOCATING` then holds its key's hash with the lowest bit set, so that a read counts as
+disturbed and not as a miss. If that writer is killed, the next one clears the word.
+
 **A writer that is killed**, at any instruction, leaves the old entry, the new one or
 none. An entry's bytes are written before the ring's head passes them and before a slot
 points to them. A slot is emptied or redirected before the tail passes its record.
@@ -104,7 +108,10 @@ class Entries:
         for _ in _READ_TRIES:
             forgotten, sets = tag_state[TagWord.FORGOTTEN], self.words[Words.USED_SETS]
             slot, offset = self.find(key, hashed)
-            if sets != self.words[Words.USED_SETS] and self._has_moved(hashed, sets):
+            is_hidden = not offset and slot >= 0 and self._was_relocating(key, hashed)
+            if is_hidden or (
+                sets != self.words[Words.USED_SETS] and self._has_moved(hashed, sets)
+            ):
                 continue
             if not offset:
                 if floors[partition] < LEAVING_BIT:
@@ -131,6 +138,11 @@ class Entries:
         index = self.index
         before = index.find_set(hashed, index.decode_sets(word))
         return before != index.find_set(hashed, index.count_sets())
+
+    def _was_relocating(self, key: bytes, hashed: int) -> bool:
+        """Return whether a key that was just found as a ghost is moving, or is back."""
+        is_moving = self.words[Words.RELOCATING] == hashed | 1
+        return is_moving or bool(self.find(key, hashed)[1])
 
     def get_left(self, key: bytes, hashed: int, now: float) -> Entry | None:
         """Return the same as `get`, also if another host serves the partition."""

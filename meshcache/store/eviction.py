@@ -463,14 +463,17 @@ class Allocator:
         offset = entries.offsets[slot]
         meta = entries.metas[offset] | RELOCATED
         body = entries.metas[offset + 1 : offset + size // UNIT].tobytes()
-        if target.test_fit(size, 0):
+        if overlaps := target.test_fit(size, 0):
             # The copy will overwrite the original, so hide the entry meanwhile. A walk
             # may miss it then, so backups must find it in the log.
             meta ^= RELOCATED
+            self._words[Words.RELOCATING] = hash_of(entries.key_at(offset)) | 1
             entries.offsets[slot] = 0
             ring.words[Ring.TAIL] = tail
         record = meta.to_bytes(UNIT, sys.byteorder) + body
         entries.offsets[slot] = target.append(record, size)
+        if overlaps:
+            self._words[Words.RELOCATING] = 0
         ring.words[Ring.TAIL] = tail
         entries.count(Counted.REINSERTED if ring is target else Counted.PROMOTED)
         self.worked += _MOVE_COST + size

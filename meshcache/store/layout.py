@@ -238,6 +238,7 @@ class Words:
     SCAN_UNTIL: Final = 59  # The monotonic second until which the index stays as large.
     SCAN_EXPIRED: Final = 60  # That word, when the index last shrank after it.
     SHRINKS: Final = 61  # See cursors.py.
+    RELOCATING: Final = 62  # See entries.py; release 0.8 ignores it.
     EXPIRIES: Final = 64  # 32 bits for each of 256 accounts; release 0.3 ignores them.
     SAMPLES: Final = 192  # See `RingLog.samples`; release 0.8 ignores them.
     MISSES: Final = 256  # Fingerprints of recently missed keys, to the header's end.

@@ -35,6 +35,22 @@ def read_for_write(store: Store, key: bytes, hashed: int, now: float) -> Entry |
     return entry
 
 
+def _read_undisturbed(
+    store: Store, key: bytes, hashed: int, now: float
+) -> StoreSteps[Entry | None]:
+    """Return the same as `read_for_write`, but wait for a writer that disturbs it.
+
+    A program that only reads has no write that would reveal a false miss.
+    """
+    number = hashed >> store.shift
+    while True:
+        torn = store.segments[number].torn
+        entry = read_for_write(store, key, hashed, now)
+        if entry is not None or store.segments[number].torn == torn:
+            return entry
+        yield from store.with_segment_lock(number, lambda: None)
+
+
 def is_absence_known(store: Store, hashed: int, *, is_fetched: bool) -> bool:
     """Return whether a key that this store lacks is on no other host either.
 
@@ -66,7 +82,7 @@ def run_program(
     """
     now, wall_ns = clock
     while True:
-        entry = read_for_write(store, key, hashed, now)
+        entry = yield from _read_undisturbed(store, key, hashed, now)
         if not is_absence_known(store, hashed, is_fetched=is_fetched or bool(entry)):
             return Status.NOT_OWNER
         record = Record(entry, now, program.context)

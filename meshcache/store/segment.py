@@ -182,6 +182,8 @@ class Segment:
             self.words[Words.TURNS] = self.words[Words.TURNS] + 1 & _U64
             if self.words[Words.USED_SETS] & MOVING:
                 self._entries.index.finish_move()
+            if self.words[Words.RELOCATING]:
+                self.words[Words.RELOCATING] = 0
         except BaseException:
             self.leave()
             raise

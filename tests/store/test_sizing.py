@@ -21,9 +21,10 @@ from meshcache.store.layout import CLOSED, SET_BYTES, WAYS, Words
 from meshcache.store.rings import count_used_bytes
 from meshcache.store.sizing import merge_sets, split_sets
 from meshcache.store.tags import TagWord
-from tests.host.test_stores import another, read
+from tests.host.test_stores import another
 from tests.store.conftest import KINDS, Bench, slow_in_python
 from tests.store.test_eviction import count_stored, counter, fill, header, keys
+from tests.store.test_overlapping_moves import look
 from tests.store.test_segment import Killed, killed_at
 
 SIZE = 8_000_000
@@ -379,9 +380,9 @@ def test_another_process_reads_current_values_while_the_index_changes(
         while min(seen.values()) < 40:
             assert writer.poll() is None
             for number, newest in seen.items():
-                value = read(place, b"meshcache.locks\0%d" % number)
-                assert value is not None
-                seen[number] = int(value)
+                entry = look(place.store, b"meshcache.locks\0%d" % number)
+                assert entry is not None
+                seen[number] = int(entry.value) if entry else newest
                 assert newest <= seen[number]
         assert "ready\n" == writer.stdout.readline(), "the index kept its size"
         place.leave()

@@ -1,0 +1,227 @@
+"""An entry that eviction moves over its own bytes is never taken for absent."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from contextlib import closing, contextmanager, suppress
+
+import pytest
+
+from meshcache import native
+from meshcache.hashing import key_hash
+from meshcache.host.stores import open_store
+from meshcache.store.entries import Entries
+from meshcache.store.eviction import Allocator
+from meshcache.store.layout import Words
+from meshcache.store.segment import look_in_segment
+from tests.gateways.conftest import ANY_PORT, Wire, port_of
+from tests.host.test_stores import another
+from tests.store.conftest import KINDS, Bench
+from tests.store.test_segment import Killed
+
+LOCK = b"meshcache.locks\0held"
+LARGE = bytes(8000)
+"""More than the slack of a bench's main ring."""
+
+
+def look(store, key):
+    """Return the entry; None if it is known to be absent, and False if unknown."""
+    now = time.monotonic()
+    return look_in_segment(store.segments, store.shared, key, key_hash(key), now)
+
+
+@contextmanager
+def at_each_line_of_a_relocation(call):
+    def trace(frame, event, _argument):
+        if frame.f_code is not Allocator._relocate.__code__:
+            return None
+        if event == "line":
+            call()
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(before)
+
+
+def churn(bench):
+    """Fill the segment several times, so that `LOCK` has to move."""
+    for number in range(120):
+        bench.put(b"c\0%d" % number, bytes(5000))
+
+
+@pytest.fixture(params=KINDS)
+def reader_of_a_bench(request):
+    """A segment with a lock in it, and the same segment in another process."""
+    bench = Bench("pure")
+    bench.put(LOCK, LARGE)
+    reader = bench.enter(request.param)
+    hashed = key_hash(LOCK)
+    return bench, lambda: look_in_segment([reader], bench.shared, LOCK, hashed, 100.0)
+
+
+def test_a_read_at_any_line_of_a_move_finds_the_entry_or_cannot_tell(reader_of_a_bench):
+    (bench, read), answers = reader_of_a_bench, set()
+
+    with at_each_line_of_a_relocation(lambda: answers.add((e := read()) and e.value)):
+        churn(bench)
+
+    assert {LARGE, False} == answers
+    bench.put(LOCK, None)
+    assert read() is None
+
+
+@pytest.mark.parametrize("successor", KINDS)
+def test_the_next_writer_ends_the_doubt_that_a_killed_one_left(
+    reader_of_a_bench, successor
+):
+    bench, read = reader_of_a_bench
+
+    def kill_if_hidden():
+        if not read():
+            raise Killed
+
+    with suppress(Killed), at_each_line_of_a_relocation(kill_if_hidden):
+        churn(bench)
+    assert read() is False
+
+    bench.enter(successor).survey(bench.now)
+
+    assert read() is None
+
+
+MOVING_WRITER = r"""
+place = opened(place)
+for number in range(4):
+    write(place, b"meshcache.locks\0%d" % number, bytes(20_000))
+print("ready", flush=True)
+for number in range(15_000):
+    write(place, b"c\0%d" % number, bytes(20_000))
+    read(place, b"c\0%d" % number)
+write(place, b"c\0done", b"")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.release_unless(kind=["compiled"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_another_process_never_takes_a_moving_entry_for_absent(
+    kind, tmp_path, monkeypatch
+):
+    if kind == "pure":
+        monkeypatch.setattr(native, "segment", lambda: None)
+    path, size = tmp_path / "user" / "cluster", 8_000_000
+    with another(path, MOVING_WRITER, size=size) as writer:
+        place = open_store(path, size)
+        while not look(place.store, b"c\0done"):
+            assert writer.poll() is None
+            for number in range(400):
+                key = b"meshcache.locks\0%d" % (number % 4)
+                assert look(place.store, key) is not None
+        assert "ready\n" == writer.stdout.readline()
+        place.leave()
+
+
+# --- what callers see -----------------------------------------------------------------
+
+
+@contextmanager
+def moving(node, key):
+    """Stand in for a writer that loses its core in the middle of moving *key*."""
+    store, hashed = node._runtime.store, key_hash(key)
+    number = hashed >> store.shift
+    segment, entries = (
+        store.segments[number],
+        Entries(store.shared, store.headers[number].obj),
+    )
+    is_hidden, is_over = threading.Event(), threading.Event()
+
+    def move():
+        torn, (slot, offset) = segment.torn, entries.find(key, hashed)
+        assert offset
+        entries.words[Words.RELOCATING], entries.offsets[slot] = hashed | 1, 0
+        is_hidden.set()
+        end = time.monotonic() + 0.1
+        while segment.torn < torn + 4 and time.monotonic() < end:
+            if is_over.wait(0.001):
+                break
+            entries.words[Words.TURNS] += 1  # It is not paused.
+        entries.offsets[slot], entries.words[Words.RELOCATING] = offset, 0
+
+    def run():
+        for pause in store.with_segment_lock(number, move):
+            time.sleep(pause)
+
+    writer = threading.Thread(target=run)
+    writer.start()
+    try:
+        assert is_hidden.wait(30)
+        yield
+    finally:
+        is_over.set()
+        writer.join()
+
+
+CALLS = {
+    "get": (lambda key: [key], 7),
+    "get_many": (lambda key: [[key]], None),
+    "contains": (lambda key: [key], True),
+    "get_entry": (lambda key: [key], 7),
+    "get_or_load": (lambda key: [key, lambda: 0], 7),
+    "get_or_load_many": (lambda key: [[key], lambda _: {}], None),
+    "add": (lambda key: [key, 0], False),
+    "touch": (lambda key: [key, 60], True),
+    "incr": (lambda key: [key], 8),
+    "delete": (lambda key: [key], True),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", CALLS)
+def test_each_method_waits_for_the_move(spot, do, method):
+    cache, key, (arguments, expected) = spot.cache(), spot.key(), CALLS[method]
+    cache.set(key, 7)
+    full_key, _ = cache.region.locate_key(spot.writer._runtime, key)
+
+    with moving(spot.owner, full_key):
+        answer = do(cache, method, *arguments(key))
+
+    answer = answer and answer.value if method == "get_entry" else answer
+    assert ({key: 7} if method.endswith("many") else expected) == answer
+
+
+@pytest.fixture(scope="module")
+def gateways(make_standing):
+    settings = {"redis": ANY_PORT, "host_lane": False}
+    return make_standing(settings, settings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", [0, 1])
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("GET", b"7"),
+        ("MGET", [b"7"]),
+        ("EXISTS", 1),
+        ("TTL", -1),
+        ("STRLEN", 1),
+        ("TYPE", "string"),
+        ("GETDEL", b"7"),
+        ("INCR", 8),
+    ],
+)
+def test_each_gateway_command_waits_for_the_move(gateways, host, command, expected):
+    node = gateways[0]
+    full_key, hashed = node.cache("redis:0").region.locate_key(node._runtime, "moved")
+    (owner,) = (each for each in gateways if each._runtime.store.holds(hashed))
+    with closing(Wire(port_of(gateways[host]))) as client:
+        client.call("SET", "moved", 7)
+
+        with moving(owner, full_key):
+            assert expected == client.call(command, "moved")
