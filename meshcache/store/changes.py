@@ -20,7 +20,12 @@ from meshcache.codec.counters import increment_counter
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.errors import SerializationError
 from meshcache.hashing import partition_of
-from meshcache.store.programs import is_absence_known, read_for_write, serve_program
+from meshcache.store.programs import (
+    is_absence_known,
+    read_for_write,
+    read_undisturbed,
+    serve_program,
+)
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, LEFT, Code
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
@@ -124,6 +129,8 @@ def apply_write(
             return _REFUSALS.get(code) or WriteResult(
                 result.status, result.number, code, (value, expires)
             )
+        # A damaged entry reads as absent, and would refuse every further try too.
+        yield from read_undisturbed(store, item.key, hashed, clock.now)
 
 
 def _convert_served(served: Result | Status) -> WriteResult:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final
+from mmap import mmap
+from typing import Final, cast
 
 from meshcache.atomic.program import Program, Result
 from meshcache.atomic.record import Record
 from meshcache.clock import NEVER
 from meshcache.hashing import PARTITION_SHIFT
+from meshcache.store.entries import Entries
 from meshcache.store.history import written_bits
 from meshcache.store.layout import Words
 from meshcache.store.record import Entry
@@ -35,20 +37,30 @@ def read_for_write(store: Store, key: bytes, hashed: int, now: float) -> Entry |
     return entry
 
 
-def _read_undisturbed(
+def read_undisturbed(
     store: Store, key: bytes, hashed: int, now: float
 ) -> StoreSteps[Entry | None]:
     """Return the same as `read_for_write`, but wait for a writer that disturbs it.
 
-    A program that only reads has no write that would reveal a false miss.
+    An entry that cannot be read under the lock either is damaged, and is removed.
+
+    Raises:
+        LockUnavailable: that writer is paused.
     """
     number = hashed >> store.shift
-    while True:
-        torn = store.segments[number].torn
-        entry = read_for_write(store, key, hashed, now)
-        if entry is not None or store.segments[number].torn == torn:
-            return entry
-        yield from store.with_segment_lock(number, lambda: None)
+    torn = store.segments[number].torn
+    entry = read_for_write(store, key, hashed, now)
+
+    def read_again() -> None:
+        nonlocal entry
+        entries = Entries(store.shared, cast("mmap", store.headers[number].obj))
+        entry = entries.get(key, hashed, now)
+        if entries.torn:
+            entries.remove(key, hashed)
+
+    if entry is None and store.segments[number].torn != torn:
+        yield from store.with_segment_lock(number, read_again)
+    return entry
 
 
 def is_absence_known(store: Store, hashed: int, *, is_fetched: bool) -> bool:
@@ -82,7 +94,7 @@ def run_program(
     """
     now, wall_ns = clock
     while True:
-        entry = yield from _read_undisturbed(store, key, hashed, now)
+        entry = yield from read_undisturbed(store, key, hashed, now)
         if not is_absence_known(store, hashed, is_fetched=is_fetched or bool(entry)):
             return Status.NOT_OWNER
         record = Record(entry, now, program.context)

@@ -1,4 +1,4 @@
-"""An entry that eviction moves over its own bytes is never taken for absent."""
+"""An entry that eviction moves over its own bytes is not taken for absent."""
 
 from __future__ import annotations
 
@@ -201,6 +201,15 @@ def gateways(make_standing):
     return make_standing(settings, settings)
 
 
+def locate(nodes, key):
+    """Return the owner of a gateway's key, and its full key."""
+    full_key, hashed = (
+        nodes[0].cache("redis:0").region.locate_key(nodes[0]._runtime, key)
+    )
+    (owner,) = (node for node in nodes if node._runtime.store.holds(hashed))
+    return owner, full_key
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("host", [0, 1])
 @pytest.mark.parametrize(
@@ -217,11 +226,49 @@ def gateways(make_standing):
     ],
 )
 def test_each_gateway_command_waits_for_the_move(gateways, host, command, expected):
-    node = gateways[0]
-    full_key, hashed = node.cache("redis:0").region.locate_key(node._runtime, "moved")
-    (owner,) = (each for each in gateways if each._runtime.store.holds(hashed))
+    owner, full_key = locate(gateways, "moved")
     with closing(Wire(port_of(gateways[host]))) as client:
         client.call("SET", "moved", 7)
 
         with moving(owner, full_key):
             assert expected == client.call(command, "moved")
+
+
+# --- a damaged entry looks like one that is moving, but never comes back --------------
+
+
+def damage(node, key):
+    store, hashed = node._runtime.store, key_hash(key)
+    entries = Entries(store.shared, store.headers[hashed >> store.shift].obj)
+    _, offset = entries.find(key, hashed)
+    entries.metas[offset + 1] ^= 1  # Its checksum.
+    assert look(store, key) is False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "arguments", "expected", "left"),
+    [("delete", [], False, None), ("add", [1], True, 1), ("incr", [], 1, 1)],
+)
+def test_a_write_takes_a_damaged_entry_for_absent(
+    spot, method, arguments, expected, left
+):
+    cache, key = spot.cache(), spot.key()
+    cache.set(key, 7)
+    damage(spot.owner, cache.region.locate_key(spot.writer._runtime, key)[0])
+
+    assert expected == getattr(cache, method)(key, *arguments)
+    assert left == spot.far().get(key)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", [0, 1])
+@pytest.mark.parametrize(("command", "expected"), [("WATCH", "OK"), ("INCR", 1)])
+def test_the_gateway_takes_a_damaged_entry_for_absent(
+    gateways, host, command, expected
+):
+    with closing(Wire(port_of(gateways[host]))) as client:
+        client.call("SET", "damaged", 7)
+        damage(*locate(gateways, "damaged"))
+
+        assert expected == client.call(command, "damaged")

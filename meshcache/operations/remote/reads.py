@@ -344,5 +344,7 @@ class Read(Lookup[Unanswered | None]):
             value, version, expires = entry
             self.results[index] = ReadResult(value, expires, version, Tier.HOST, stamp)
         elif not store.lacks(key, hashed, now, is_fetched=key in self.fetched):
+            if store.holds(hashed):
+                self.cause = "another process of this host has not finished moving it"
             self.retry([index])
         yield from ()
