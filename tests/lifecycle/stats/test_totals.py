@@ -135,9 +135,14 @@ sys.stdin.read()
 
 @pytest.mark.slow
 def test_forked_and_killed_processes_count_once(node, cluster, tmp_path, until):
+    def count_misses():
+        """Return both totals, since a process publishes one after the other."""
+        stats = node.host_stats()
+        return stats["reads"]["miss"], stats["caches"].get("c", {}).get("misses", 0)
+
     command = [sys.executable, "-c", FORKING, cluster, tmp_path]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
-        until(lambda: node.host_stats()["reads"]["miss"] >= 111, 60)
+        until(lambda: min(count_misses()) >= 111, 60)
         process.kill()
 
-    assert 111 == node.host_stats()["caches"]["c"]["misses"]
+    assert (111, 111) == count_misses()
