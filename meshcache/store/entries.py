@@ -108,8 +108,8 @@ class Entries:
         for _ in _READ_TRIES:
             forgotten, sets = tag_state[TagWord.FORGOTTEN], self.words[Words.USED_SETS]
             slot, offset = self.find(key, hashed)
-            is_hidden = not offset and slot >= 0 and self._was_relocating(key, hashed)
-            if is_hidden or (
+            is_ghost = not offset and slot >= 0
+            if (is_ghost and self._was_relocating(key, hashed)) or (
                 sets != self.words[Words.USED_SETS] and self._has_moved(hashed, sets)
             ):
                 continue
@@ -140,9 +140,9 @@ class Entries:
         return before != index.find_set(hashed, index.count_sets())
 
     def _was_relocating(self, key: bytes, hashed: int) -> bool:
-        """Return whether a key that was just found as a ghost is moving, or is back."""
-        is_moving = self.words[Words.RELOCATING] == hashed | 1
-        return is_moving or bool(self.find(key, hashed)[1])
+        """Return whether a key that was just a ghost is being relocated, or is back."""
+        is_named = self.words[Words.RELOCATING] == hashed | 1
+        return is_named or bool(self.find(key, hashed)[1])
 
     def get_left(self, key: bytes, hashed: int, now: float) -> Entry | None:
         """Return the same as `get`, also if another host serves the partition."""

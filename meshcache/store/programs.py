@@ -38,23 +38,27 @@ def read_for_write(store: Store, key: bytes, hashed: int, now: float) -> Entry |
 
 
 def read_undisturbed(
-    store: Store, key: bytes, hashed: int, now: float
+    store: Store, key: bytes, hashed: int, now: float, *, any_state: bool = False
 ) -> StoreSteps[Entry | None]:
     """Return the same as `read_for_write`, but wait for a writer that disturbs it.
 
-    An entry that cannot be read under the lock either is damaged, and is removed.
+    If the read also fails under the lock, the entry is damaged, and is removed.
+    With *any_state*, this host need not serve the key's partition.
 
     Raises:
         LockUnavailable: that writer is paused.
     """
     number = hashed >> store.shift
     torn = store.segments[number].torn
-    entry = read_for_write(store, key, hashed, now)
+    if any_state:
+        entry = store.get_any_state(key, now)
+    else:
+        entry = read_for_write(store, key, hashed, now)
 
     def read_again() -> None:
         nonlocal entry
         entries = Entries(store.shared, cast("mmap", store.headers[number].obj))
-        entry = entries.get(key, hashed, now)
+        entry = entries.get(key, hashed, now, leaving=any_state)
         if entries.torn:
             entries.remove(key, hashed)
 

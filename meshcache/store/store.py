@@ -206,8 +206,10 @@ class Store:
         """
         if self.headers[hashed >> self.shift][Words.MOVED]:
             self.follow_resizes()
+        segment = self.segments[hashed >> self.shift]
+        torn = segment.torn
         found = look_in_segment(self.segments, self.shared, key, hashed, now)
-        if found is False and is_fetched:
+        if found is False and is_fetched and segment.torn == torn:
             return self.accepts_writes(hashed)
         return found is None
 

@@ -10,14 +10,14 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 from meshcache import native
-from meshcache.hashing import key_hash
+from meshcache.hashing import key_hash, partition_of
 from meshcache.host.stores import open_store
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
-from meshcache.store.layout import Words
+from meshcache.store.layout import ARRIVING_BIT, Words
 from meshcache.store.segment import look_in_segment
 from tests.gateways.conftest import ANY_PORT, Wire, port_of
-from tests.host.test_stores import another
+from tests.host.test_stores import another, opened, write
 from tests.store.conftest import KINDS, Bench
 from tests.store.test_segment import Killed
 
@@ -93,6 +93,47 @@ def test_the_next_writer_ends_the_doubt_that_a_killed_one_left(
     bench.enter(successor).survey(bench.now)
 
     assert read() is None
+
+
+def test_a_move_that_ends_at_any_line_of_a_read_causes_no_miss():
+    bench, hashed = Bench("pure"), key_hash(LOCK)
+    bench.put(LOCK)
+    entries = Entries(bench.shared, bench.memory)
+    slot, offset = entries.find(LOCK, hashed)
+    lines_left = 0
+
+    def trace(_frame, event, _argument):
+        nonlocal lines_left
+        lines_left -= event == "line"
+        if not lines_left:
+            entries.offsets[slot], entries.words[Words.RELOCATING] = offset, 0
+        return trace
+
+    for line in range(1, 100):
+        entries.words[Words.RELOCATING], entries.offsets[slot] = hashed | 1, 0
+        lines_left, before = line, sys.gettrace()
+        sys.settrace(trace)
+        try:
+            entry = entries.get(LOCK, hashed, bench.now)
+        finally:
+            sys.settrace(before)
+
+        assert entry is not None, line
+
+
+def test_a_fetched_entry_that_is_moving_is_not_absent(tmp_path):
+    place = opened(open_store(tmp_path / "user" / "cluster", 8_000_000))
+    store, hashed = place.store, key_hash(LOCK)
+    write(place, LOCK, b"value")
+    store.shared.floors[partition_of(hashed)] |= ARRIVING_BIT
+    entries = Entries(store.shared, store.headers[hashed >> store.shift].obj)
+    entries.offsets[entries.find(LOCK, hashed)[0]] = 0
+    assert store.lacks(LOCK, hashed, 0.0, is_fetched=True)
+
+    entries.words[Words.RELOCATING] = hashed | 1
+
+    assert not store.lacks(LOCK, hashed, 0.0, is_fetched=True)
+    place.leave()
 
 
 MOVING_WRITER = r"""
@@ -259,6 +300,17 @@ def test_a_write_takes_a_damaged_entry_for_absent(
 
     assert expected == getattr(cache, method)(key, *arguments)
     assert left == spot.far().get(key)
+
+
+@pytest.mark.slow
+def test_a_read_that_gives_up_names_the_cause(make_node, caplog):
+    node = make_node()
+    cache = node.cache("c", outage_timeout=0)
+    cache.set("key", 7)
+    damage(node, cache.region.locate_key(node._runtime, "key")[0])
+
+    assert cache.get("key") is None
+    assert "a paused process is moving it, or it is damaged" in caplog.text
 
 
 @pytest.mark.slow

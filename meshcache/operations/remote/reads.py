@@ -345,6 +345,6 @@ class Read(Lookup[Unanswered | None]):
             self.results[index] = ReadResult(value, expires, version, Tier.HOST, stamp)
         elif not store.lacks(key, hashed, now, is_fetched=key in self.fetched):
             if store.holds(hashed):
-                self.cause = "another process of this host has not finished moving it"
+                self.cause = "a paused process is moving it, or it is damaged"
             self.retry([index])
         yield from ()

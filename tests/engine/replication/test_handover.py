@@ -15,10 +15,12 @@ from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.placement.placement import Placement
-from meshcache.store.layout import LEAVING_BIT
+from meshcache.store.entries import Entries
+from meshcache.store.layout import LEAVING_BIT, Words
 from meshcache.store.partitions import State, state_of, unpack
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.shared import Role
+from meshcache.store.store import Store
 from meshcache.wire.messages import Status, Verb, When
 from meshcache.wire.requests import AWAY, READ, READ_WAIT, decode_reply, encode_request
 
@@ -255,6 +257,31 @@ def test_a_key_that_has_not_arrived_is_fetched_on_demand(world, taken_first):
     for number, key in enumerate(KEYS[-30:]):
         assert b"value" == mesh.do(number % 2, mesh.read, key)
     assert arriving(mesh, "host-1")
+
+
+def test_a_counter_that_eviction_is_moving_is_fetched_too(
+    world, taken_first, monkeypatch
+):
+    mesh = world()
+    filled(mesh, 1, hosts=1, value=b"\x05")
+    join(mesh, hosts=2)
+    mesh.simulator.advance_until(lambda: arriving(mesh, "host-1") > 0, within=5.0)
+    source, target = (mesh.places[host].store for host in ("host-0", "host-1"))
+    key = [key for key in KEYS if target.accepts_writes(mesh.hash(key))][-1]
+    hashed = mesh.hash(key)
+    assert target.get(key, hashed, 0.0) is None
+    entries = Entries(source.shared, source.headers[hashed >> source.shift].obj)
+    slot, offset = entries.find(key, hashed)
+    entries.words[Words.RELOCATING], entries.offsets[slot] = hashed | 1, 0
+    with_segment_lock = Store.with_segment_lock
+
+    def finish_the_move_first(*arguments):
+        entries.offsets[slot] = offset
+        return with_segment_lock(*arguments)
+
+    monkeypatch.setattr(Store, "with_segment_lock", finish_the_move_first)
+
+    assert b"\x06" == mesh.do(1, mesh.write, key, b"\0", Verb.INCR).number
 
 
 def test_writes_during_a_backfill_win(world, taken_first):
