@@ -53,6 +53,7 @@ def churn(bench):
     """Fill the segment several times, so that `LOCK` has to move."""
     for number in range(120):
         bench.put(b"c\0%d" % number, bytes(5000))
+        assert not bench.segment_words[Words.RELOCATING], "the key stays in doubt"
 
 
 @pytest.fixture(params=KINDS)
@@ -273,6 +274,18 @@ def test_each_gateway_command_waits_for_the_move(gateways, host, command, expect
 
         with moving(owner, full_key):
             assert expected == client.call(command, "moved")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", [0, 1])
+def test_a_move_does_not_abort_a_transaction_that_watches_the_key(gateways, host):
+    with closing(Wire(port_of(gateways[host]))) as client:
+        client.call("SET", "moved", 7)
+
+        with moving(*locate(gateways, "moved")):
+            assert "OK" == client.call("WATCH", "moved")
+
+        assert [8] == client.transact("INCR moved")
 
 
 # --- a damaged entry looks like one that is moving, but never comes back --------------
