@@ -69,7 +69,7 @@ _REFUSALS: Final = {
 }
 
 
-def apply_write(
+def apply_write(  # noqa: C901 - one loop, on the path of every write
     store: Store,
     verb: Verb,
     item: Change,
@@ -129,8 +129,8 @@ def apply_write(
             return _REFUSALS.get(code) or WriteResult(
                 result.status, result.number, code, (value, expires)
             )
-        # A damaged entry reads as absent, and would refuse every further try too.
-        yield from read_undisturbed(store, item.key, hashed, clock.now)
+        if is_absent:  # A damaged entry would refuse every further try too.
+            yield from read_undisturbed(store, item.key, hashed, clock.now)
 
 
 def _convert_served(served: Result | Status) -> WriteResult:
