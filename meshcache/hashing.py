@@ -1,9 +1,13 @@
-"""Key hashes and partitions.
+"""Key hashes and partitions: the first step from a key to the host that holds it.
 
-The hash is xxh3-64 of the cache name, a NUL byte and the encoded key. A memoized
-function's key starts with its *variant*: a marker and an 8-byte fingerprint. The hash
-excludes the variant, so all variants of a key are stored together, and writing or
-deleting one invalidates the others.
+A *full key* is the cache's name, a NUL byte and the encoded key. Its hash is xxh3-64.
+The hashes are cut into equal ranges, the *partitions*, and `placement` gives each
+partition to a host.
+
+A memoized function's full key has a prefix, its *variant*: a marker and 8 bytes that
+tell one version of the function's code from another. The hash excludes the variant, so
+all variants of a key are stored together, and writing or deleting one invalidates the
+others.
 
 The hash must be the same in every process and release; changing it would make a running
 cluster's entries unreachable (tests/test_hashing.py has the test vectors). Python's own

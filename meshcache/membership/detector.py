@@ -1,6 +1,14 @@
-"""The failure detector: scheduled, triggered and indirect probes.
+"""The failure detector, which finds the members that do not answer.
 
-It reports failed probes to the `View`, which decides the member's state.
+A *probe* asks whether one member, its target, is alive. It begins with a ping, at the
+target's turn or as soon as something else casts doubt on it. If no ack comes, the probe
+goes *indirect*: a few other members, the *helpers*, ping the target and *relay* its
+ack. A helper that gets none sends a *nack*, which shows that the prober's own network
+works. The diagram above `Probe` has the times.
+
+A failed probe is reported to the `View`, which decides the member's state. `Core` holds
+what the parts of the machine share: the time, the members, the messages to send, and
+the health score that lengthens a slow node's timeouts (`Core.awareness`).
 """
 
 from __future__ import annotations
@@ -84,10 +92,10 @@ class Detector:
             self._begin_probe(member)
 
     def suspect_unlinked(self, member: Member) -> None:
-        """Probe a disconnected member directly and indirectly, with a short timeout.
+        """Probe a member whose connection is lost, with a short timeout.
 
-        A direct ack is unlikely. Its earlier silence as a helper no longer counts
-        against this node's health.
+        A direct ack is unlikely, so the helpers are asked at once. The loss explains
+        its silence as a helper, which no longer counts against this node's health.
         """
         self._core.awareness.lower_score(self._mute.pop(member.node_id, 0))
         self.suspect(member)
@@ -119,7 +127,8 @@ class Detector:
     def _handle_late_ack(self, probe: Probe, ack: Ack) -> None:
         """Handle an ack for a failed probe: the target is slow but alive.
 
-        The suspicion remains until the target refutes it, but the evidence is dropped.
+        The suspicion remains until the target refutes it, but a lost connection no
+        longer shortens it.
         """
         if ack.subject == probe.target:
             del self._failed[probe.seq]
@@ -265,8 +274,9 @@ class Detector:
 # --- The members that a node probes: its few successors in the order of ids ---------
 #
 # SWIM probes all members in turn, which would need a connection between every pair.
-# Here each member has a few fixed watchers, enough to confirm a suspicion. Ids are
-# random, and nodes that agree on the members agree on the watchers.
+# Here only a few fixed nodes, its *watchers*, probe each member. They are enough to
+# confirm a suspicion. Ids are random, and nodes that agree on the members agree on the
+# watchers.
 #
 # A silent member stays watched, and one more is added for each. So a small group that
 # is cut off probes all other members in a logarithmic number of rounds.
@@ -330,11 +340,11 @@ class WatchedMembers:
 # interval           the probe fails, unless an ack has arrived
 
 NACK_FRACTION: Final = 0.8
-"""The fraction of its time budget after which a helper sends a nack."""
+"""A helper sends a nack after this part of its *budget*, the time that it is given."""
 
 
 _LATE_ACK_BUDGETS: Final = 4.0
-"""Time budgets during which a late ack is still relayed."""
+"""For how many times its budget a helper still relays a late ack."""
 
 
 @final

@@ -1,36 +1,44 @@
 """The membership state machine of one node: SWIM with Lifeguard, without I/O.
 
-Each input returns its effects. Time and randomness are arguments, and `deadline` says
-when to call `tick`.
+A *node* is one process's part in a cluster, and a *member* is a node as the others
+record it: ALIVE, SUSPECT, DEAD or LEFT. Each input returns its effects, such as
+messages to send. Time and randomness are arguments, and `deadline` says when to call
+`tick`.
 
-**Failure detection.** Each node pings one of its few successors (`detector`) in every
-period. After `probe_timeout`, helpers ping it too. Without an ack by the end of the
-period it is SUSPECT, and then DEAD unless it refutes that in time. Independent accusers
-shorten that time. A lost connection starts a probe at once and shortens a confirmed
-suspicion (`suspicion_unlinked`), because a busy or paused process keeps its
+**Failure detection.** The members form a ring in the order of their ids. In every
+`probe_interval`, a node *probes* one of the few that follow it (`detector`): it sends a
+ping, and expects an ack. After `probe_timeout` it asks other members, its *helpers*, to
+ping that member too. Without an ack by the end of the interval the member is SUSPECT,
+and then DEAD unless it *refutes* that in time. It does so by raising its *incarnation*,
+a counter that makes its own record override older reports. Each further node that
+suspects it shortens that time. A lost connection starts a probe at once and shortens a
+confirmed suspicion (`suspicion_unlinked`), because a busy or paused process keeps its
 connections. Only proof of death skips the suspicion.
 
-**Local health.** Missing acks, accusations and late ticks suggest that this node is the
-slow one, and lengthen its timeouts. A late tick accuses no member and restarts expired
-timers, since the acks may be queued. A ping to a suspect carries the suspicion, so the
-suspect can refute it in one round trip by raising its incarnation.
+**Local health.** Missing acks, being suspected and late ticks suggest that this node is
+the slow one, so they raise its *health score*, which lengthens its timeouts. A late
+tick accuses no member and restarts expired timers, since the acks may be queued. A ping
+to a suspect carries the suspicion, so the suspect can refute it in one round trip.
 
-**Dissemination.** Updates are piggybacked on pings and acks, and gossiped to a few
-members every `gossip_interval`. Every message carries its sender's record. A node that
-hears an outdated report of a suspect or dead member replies with what it knows.
+**Dissemination.** An *update* is a member's changed record. Updates are piggybacked on
+pings and acks, and gossiped to a few members every `gossip_interval`. Every message
+carries its sender's record. A node that hears an outdated report of a suspect or dead
+member replies with what it knows.
 
-**Minor news.** Workers and jobs come and go all day, and move no keys. A node passes
-such news at once to its successor in the ring of ids, to which its probes keep a link,
-and otherwise only piggybacks it. That takes one message for each member. The probes
-carry it past a stalled member, and it goes on from there. A process that joins a
-running host asks two siblings for the members, and only then the other seeds.
+**Minor news.** The processes that share one store form a *host*, and are each other's
+*siblings*. Keys belong to hosts, so a worker or a job that comes or goes moves none. A
+node passes such news at once to the next member of the ring, to which its probes keep a
+connection, and otherwise only piggybacks it. That takes one message for each member.
+The probes carry it past a stalled member, and it goes on from there. A process that
+joins a running host asks two siblings for the members, and only then the *seeds*, the
+addresses at which a node looks for its cluster.
 
-**Anti-entropy.** Acks carry a checksum of the live members. A mismatch starts a full
-exchange of lists (push/pull), at most once a second and with backoff; one also happens
-every `push_pull_interval`. A list has only live members, and its receiver replies with
-the tombstones of those that it knows to be gone. DEAD in a list only makes a live
-member SUSPECT. DEAD in gossip is accepted if the member had time to refute a suspicion.
-Dead members and seeds are retried, so a healed split merges.
+**Anti-entropy.** Gossip can be lost, so acks carry a checksum of the live members. A
+mismatch starts a full exchange of lists (push/pull), at most once a second and with
+backoff; one also happens every `push_pull_interval`. A list has only live members, and
+its receiver replies with the records of those that it knows to be gone. DEAD in a list
+only makes a live member SUSPECT. DEAD in gossip is accepted if the member had time to
+refute a suspicion. Dead members and seeds are retried, so a healed split merges.
 
 **Admission.** An unknown node becomes a member once it answers a ping at its advertised
 address. Until then, its reports about others are ignored.

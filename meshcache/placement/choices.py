@@ -1,8 +1,12 @@
-"""The preferred host of each partition, updated incrementally.
+"""The preferred host of each partition, by rendezvous hashing.
 
-The host with the highest score is preferred, whatever the order of joins. A new host is
-scored against all partitions. When a host leaves, only its partitions are rescored.
+Each host has a *score* for each partition: a hash of the host's id and the partition's
+number. The partition *prefers* the host with the highest score, so all processes agree
+without a message, whatever the order of joins. A new host is scored against all
+partitions. When a host leaves, only its partitions are scored again. In this file and
+in `placement`, a "node" is a whole host, under the host's id.
 
+A host's *weight* says how large its share should be, compared with the others'.
 With unequal weights, a score s between 0 and 1 becomes s^(1/weight). Each host is then
 preferred in proportion to its weight, and changing one weight moves only that host's
 partitions (Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA'05).

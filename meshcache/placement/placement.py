@@ -1,13 +1,15 @@
-"""Compute the partition table from the members.
+"""Compute the partition table, which names the *owner* of each partition.
 
     members --> hosts --> Choices --> balance --> owners --> Table
 
-Partitions are assigned to hosts by weight, and then to the members of each host. The
-second step moves no data, since those members share a store.
+Each partition prefers one host (`choices`). Chance would give some hosts too many, so
+`balance` limits each host to about its share. The table then divides a host's
+partitions among its members. That step moves no data, since they share a store.
 
-The table depends only on the routable members, not on their order or on earlier tables.
-Only the preferred hosts are cached, because scoring is the slow part. Suspects keep
-their partitions; observers, dead and departed members own none.
+A member is *routable*, and can own partitions, if it is alive or only suspected, and
+its weight is above 0. The table depends only on the routable members, not on their
+order or on earlier tables, so all nodes that know the same members compute the same
+one. Only the preferred hosts are cached, because scoring is the slow part.
 """
 
 from __future__ import annotations
@@ -62,8 +64,8 @@ class Placement:
     def update(self, members: Iterable[Member]) -> Table:
         """Return the table for *members*: the same object if nothing has changed.
 
-        A new address, incarnation or suspicion gives a new table with the same epoch
-        and owners.
+        A new address, incarnation or suspicion gives a new table with the same owners,
+        and the same digest of them (`Table.epoch`).
         """
         routable = _routable(members)
         if routable != self.table.members:
@@ -105,7 +107,7 @@ def _hosts_of(members: Iterable[Member]) -> dict[NodeId, int]:
 
 
 def _routable(members: Iterable[Member]) -> tuple[Member, ...]:
-    """Return the members that own partitions, sorted by id, in their latest epochs."""
+    """Return the routable members, sorted by id. Only a node's latest run counts."""
     latest = {member.node_id: member for member in sorted(members)}
     return tuple(member for member in latest.values() if member.routable)
 

@@ -1,4 +1,7 @@
-"""How a near entry detects that it is stale.
+"""How a near entry detects that it is outdated.
+
+A *near entry* is a decoded value that one process keeps for reuse. Other processes
+cannot remove it, so the process checks it against shared memory at each hit.
 
 Each partition has a *generation* in the host's store, which every write changes to a
 number that was never used. A near entry remembers the generation that it was read
@@ -31,8 +34,10 @@ class NearStamp:
         partition: the index into it.
         generation: its generation at that moment.
         tags: the marks of invalidated tags.
-        seen: `Sketch.moves` at that moment.
-        history: of the store; without it, any write to the partition invalidates.
+        tag_changes: the counter that each invalidation of a tag raises
+            (`Sketch.moves`), at that moment. If it still has this value, none has run.
+        history: the store's record of written keys. Without it, any write to the
+            partition invalidates the entry.
         hashed: the key's hash.
         tag_sum: the part of *generation* that the value's tags contribute.
         until: when the near entry must end at the latest, because a lease does.
@@ -43,7 +48,7 @@ class NearStamp:
     partition: int
     generation: int
     tags: Sketch
-    seen: int
+    tag_changes: int
     history: History | None = None
     hashed: int = 0
     tag_sum: int = 0
@@ -65,7 +70,7 @@ class NearStamp:
         table = view(self.table, self.tags, tags)
         # Take the sum first, so that any later invalidation changes it.
         total = table.over(self.generation)
-        if not self.tags.quiet_since(self.seen):
+        if not self.tags.quiet_since(self.tag_changes):
             return None
         summed = cast("Sequence[int]", table)
         return NearStamp(
@@ -73,7 +78,7 @@ class NearStamp:
             self.partition,
             total,
             self.tags,
-            self.seen,
+            self.tag_changes,
             self.history,
             self.hashed,
             total - self.generation,

@@ -1,13 +1,20 @@
-"""The table of a segment's loads in progress.
+"""Single-flight: the table that lets only one caller load a missing key.
+
+A *load* is one call of the application's function, and a *lease* is the right to make
+it for all callers. The store is divided into *segments*, each with its own lock and its
+own table of leases in shared memory.
 
 The first caller that misses a key takes its lease, a row of this table (`layout.Row`).
-Later callers wait for that row: threads sleep on its first word, and event loops
-register a port. A key can use any row of its set, and is found by the row's
-fingerprint: a byte of its hash, or 0 for a free row.
+The row has a *token*, a number that tells this lease from the next one in the same row,
+and the version that the value will get (`BORN`). Later callers wait for that row:
+threads sleep on the token, and an event loop registers a port at which to wake it.
 
-A delete detaches the key from the row. The load's result is then not stored and no new
-waiter joins, but earlier waiters still receive it. A lease ends when its token is
-cleared, when it times out, or when its holder dies.
+A key's hash selects a *set* of `LEASE_WAYS` rows, and the key can use any of them. To
+make the search quick, each row has a *fingerprint*: a byte of the hash, or 0 if free.
+
+A write or a delete *detaches* the key from the row. The load may have read older data,
+so its result is not stored and no new waiter joins, but earlier waiters still receive
+it. A lease ends when its token is cleared, when it times out, or when its holder dies.
 """
 
 from __future__ import annotations

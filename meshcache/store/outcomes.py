@@ -1,4 +1,9 @@
-"""The outcomes that a load passes to its waiters when it stores nothing."""
+"""The outcomes that a load passes to its waiters when it stores nothing.
+
+Waiters normally find the loaded value under its key. If the loader has raised, or its
+value may not be stored, the load leaves an *outcome* instead: a short-lived entry whose
+key is made from the lease's token (`record.parcel_key`). Its first byte is its kind.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +16,17 @@ from meshcache.store.store import Store
 from meshcache.wire.messages import LoadLease
 
 VALUE: Final = b"="
-FAILED: Final = b"!"
-AGAIN: Final = b""
-"""The kinds of outcome: an encoded value, an error, or a request to retry."""
+"""The outcome holds an encoded value."""
 
-ABANDONED: Final = AGAIN
-"""What a caller leaves when it gives a lease up. An invalidated load leaves nothing."""
+FAILED: Final = b"!"
+"""The outcome holds the loader's error."""
+
+ABANDONED: Final = b""
+"""The load has no result for this waiter, which must ask for the key again.
+
+A caller leaves this when it gives its lease up. An invalidated load leaves no outcome
+at all, which `find_outcome` reports in the same way.
+"""
 
 _UNSHARED_FAILURE: Final = encode_failure(UNSHARED_FAILURE)
 
@@ -49,22 +59,22 @@ def find_outcome(
 ) -> LoadOutcome | None:
     """Return the result of another caller's load; None if it is still running.
 
-    A result for another variant of the key becomes a request to retry.
+    A result for another variant of the key counts as `ABANDONED`.
     """
     if not store.has_load_ended(lease, hashed):
         return None
-    found = _read_parcel(store, lease, hashed, now)
+    found = _read_outcome(store, lease, hashed, now)
     if found is None:
-        return LoadOutcome(AGAIN, b"")
+        return LoadOutcome(ABANDONED, b"")
     kind, content, variant = found[:1], found[1:], _variant(key)
     if kind == FAILED and content.endswith(_UNSHARED_FAILURE):
         return LoadOutcome(FAILED, _UNSHARED_FAILURE)  # It is meant for all variants.
     if kind in {VALUE, FAILED} and not content.startswith(variant):
-        return LoadOutcome(AGAIN, b"")
+        return LoadOutcome(ABANDONED, b"")
     return LoadOutcome(kind, content[len(variant) :])
 
 
-def _read_parcel(
+def _read_outcome(
     store: Store, lease: LoadLease, hashed: int, now: float
 ) -> bytes | None:
     name = parcel_key(lease.token, hashed)
@@ -85,7 +95,7 @@ class AwaitedLoads:
         if lease != self.latest:
             if self.latest is not None and store.is_alive(self._holder):
                 self._count += (
-                    _read_parcel(store, self.latest, hashed, now) != ABANDONED
+                    _read_outcome(store, self.latest, hashed, now) != ABANDONED
                 )
             self.latest, self._holder = lease, store.get_holder(lease, hashed)
         return self._count < MAX_AWAITED_LOADS

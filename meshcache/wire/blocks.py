@@ -5,8 +5,8 @@ A block is a sequence of records, little-endian and without padding:
     flags (1 byte), rank (1), key length (2), value length (4), version (8),
     seconds to live (8, a double), key, value
 
-A record without time to live is a tombstone. `native/blocks.h` reads and writes blocks
-directly from and to the store.
+A record without time to live is a *tombstone*, which says that its key was deleted. The
+others are *live*. `native/blocks.h` copies blocks directly from and to the store.
 """
 
 from __future__ import annotations
@@ -80,7 +80,12 @@ def _locate_records(block: bytes) -> Iterator[tuple[int, int, int, bool]]:
 
 
 def strip_values(blocks: Iterable[bytes]) -> tuple[tuple[bytes, ...], bytes]:
-    """Return the tombstones of each block, and one of the rest without values."""
+    """Split blocks, so that a backup host can say which values it still needs.
+
+    Returns:
+        a block of tombstones for each of *blocks*, and one further block that has all
+            their live records with empty values.
+    """
     tombstones, outline = list[bytes](), list[bytes]()
     for block in blocks:
         dead = []
@@ -94,7 +99,10 @@ def strip_values(blocks: Iterable[bytes]) -> tuple[tuple[bytes, ...], bytes]:
 
 
 def select_values(blocks: Iterable[bytes], wanted: bytes) -> tuple[bytes, ...]:
-    """Return the live records of each block, except those whose *wanted* byte is 0."""
+    """Return each block with only the live records that a backup host has asked for.
+
+    *wanted* has a byte for each live record, in order, and 0 leaves that record out.
+    """
     flags = iter(wanted)
     return tuple(
         b"".join(

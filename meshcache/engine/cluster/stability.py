@@ -1,14 +1,18 @@
 """Notice that nothing is going on, so that a node can do less.
 
-A *host* is stable while one of its nodes keeps finding that no member has lately been
-in doubt, that the hosts have stayed the same, and that no partition is moving. The
-store records that, for the callers and the data port. The host would then be a witness
-for any other (`engine.replication.witnesses`), and lets callers back up their loads.
+A *host* is *stable* if, for `STABLE_DELAY`, no member has been suspected, the hosts
+have stayed the same, and no partition has moved. Its nodes check that at each
+*heartbeat*, the engine's periodic turn, and record it in the store, where callers and
+the request server can read it without asking the engine. A stable host confirms to any
+other that it has not been replaced (`engine.replication.witnesses`), and lets callers
+send their loaded values to the backups themselves.
 
-A *node* is idle if it has had no such doubt and no unfinished work for `IDLE_DELAY`.
-The checks that are only a safety net then run at every tenth heartbeat, and at each
-change of a member. Lateness ends neither state, or an overloaded node would have more
-to do. Nor does a worker or a job that comes or goes: on a large site, one always does.
+A *node* is *idle* if it has seen no such change, and has had no unfinished work, for
+`IDLE_DELAY`. The checks that are only a safety net then run at every tenth heartbeat,
+and at each change of a member.
+
+A late heartbeat ends neither state, or an overloaded node would have more to do. Nor
+does a worker or a job that comes or goes, because on a large site one always does.
 """
 
 from __future__ import annotations
@@ -24,9 +28,14 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.model import Member, ProcessKind, State
 
 STABLE_DELAY: Final = MAX_UNFENCED_SECONDS + HEARTBEAT_INTERVAL
-"""By then, a host that has come is no longer new."""
+"""Seconds without a change after which a host is stable.
+
+They outlast the time for which a host that has just joined or returned may still serve
+old entries (`fences`).
+"""
+
 STABLE_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
-"""How long one node's finding holds."""
+"""How long the store's record of stability lasts, unless a heartbeat renews it."""
 
 IDLE_DELAY: Final = 10.0
 SAFETY_NET_BEATS: Final = 10

@@ -1,9 +1,13 @@
-"""Take a host that keeps failing the others out of placement, until it is well.
+"""Let a host that keeps failing the others give up its partitions, until it is well.
 
 The host decides that by itself, so no agreement is needed. When it has stalled, been
-suspected or been told that its data ports are closed, it asks a few other hosts what
-they have seen (`silences`, `ports`). If `diagnosis` finds a reason in their replies, it
-*withdraws*: its nodes announce weight 0, and go on as clients.
+suspected or been told that its ports for requests are closed, it asks a few other hosts
+what they have seen (`silences`, `ports`). If `diagnosis` finds a reason in their
+replies, it *withdraws*: its nodes announce weight 0, so they own no partitions, and go
+on as clients. The time until it returns is its *absence*.
+
+Each reply is a `Health`. Its field `owners` holds a count in the low 32 bits, and above
+them the flags `LACKS_ROOM` and `PORT_CLOSED`, which are tested with `&`.
 
 Other hosts cannot fetch partitions from a host that they cannot reach. Such a host
 stops serving and reports its own death, so that its backups take over.
@@ -44,6 +48,9 @@ MIN_OWNERS: Final = 2
 
 HOSTS_PER_FAILING_HOST: Final = 4
 """If more than one in this many of the other hosts is failing too, none withdraws."""
+
+CHECK_INTERVAL_MS: Final = 900 * HEARTBEAT_INTERVAL
+"""A withdrawn host asks again after 0.9 heartbeats, so an early one is not skipped."""
 
 MAX_ASKED: Final = 5
 RECHECK_DELAY: Final = 0.1
@@ -139,10 +146,7 @@ class Withdrawal:
 
     def _run_heartbeat(self) -> None:
         table, now_ms = self._store.backups, int(self._context.now * 1000)
-        if (
-            table.withdraw_reason
-            and now_ms >= table.checked_at_ms + 900 * HEARTBEAT_INTERVAL
-        ):
+        if table.withdraw_reason and now_ms >= table.checked_at_ms + CHECK_INTERVAL_MS:
             table.checked_at_ms = now_ms  # One node of the host is enough.
             self._check_soon(0.0)
 

@@ -235,7 +235,7 @@ class LoadServer:
                 self._reply(request, (LOADED, outcome.content, 0, 0, NEVER))
             elif outcome.kind == outcomes.FAILED:
                 self._reply(request, status_item(FAILED, outcome.content))
-            elif outcome.kind == outcomes.AGAIN:
+            elif outcome.kind == outcomes.ABANDONED:
                 self._acquire(request)
             else:
                 self._reply(request, _LOAD_YOURSELF)

@@ -210,7 +210,7 @@ class Copies:
         value, version, expires = entry
         stamp.read_until = partial(self._read_near_until, *lease)
         total = self._add_tags(stamp.generation, value)
-        if total != stamp.generation and not self._tags.quiet_since(stamp.seen):
+        if total != stamp.generation and not self._tags.quiet_since(stamp.tag_changes):
             return  # One of its tags may have been invalidated since the request.
         if stamp.is_current and len(value) * _LARGEST_SHARE < self._end - self._ring_at:
             row, token = lease
