@@ -85,6 +85,7 @@ nav:
       - reference/cli.md
       - reference/metrics.md
       - reference/platforms.md
+      - reference/upgrading.md
   - Internals:
       - internals/contributing.md
       - internals/architecture.md
