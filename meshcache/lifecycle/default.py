@@ -252,8 +252,9 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
 
 def stop_with_worker() -> None:
     """Stop the default node as an exit would, so that a new worker can relieve it."""
-    found = _default.node
-    stop(STOP_TIMEOUT if found is None else found.await_successor())
+    if (found := _default.node) is not None:
+        found.stop_at_exit()
+    stop()
 
 
 def register(loader: Loader) -> None:

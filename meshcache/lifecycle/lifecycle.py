@@ -492,13 +492,14 @@ class Lifecycle:
 
     def _read_notice(self, *, is_told: bool = False) -> Notice:
         """Return the notice for an exit that begins now."""
-        notice = read_notice(is_told=is_told)
+        possible, runtime = ~Expect.NOTHING, self._runtime
         if not (self.config.seeds and watcher.is_worker(self._kind)):
-            notice = notice._replace(expects=notice.expects & ~Expect.NEW_HOST)
+            possible &= ~Expect.NEW_HOST
         # A lone host has no handover to avoid, so its old workers need not wait.
-        if (runtime := self._runtime) is None or runtime.store.shared.host_count <= 1:
-            notice = notice._replace(expects=notice.expects & ~Expect.RELOAD)
-        return notice.limit(monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT)
+        if runtime is None or runtime.store.shared.host_count <= 1:
+            possible &= ~Expect.RELOAD
+        deadline = monotonic() + REPLACEMENT_TIMEOUT + STOP_TIMEOUT
+        return read_notice(is_told=is_told).narrow(possible, deadline)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
@@ -507,9 +508,8 @@ class Lifecycle:
         loaders are not awaited. Afterwards, reads run their loaders without caching and
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
-        server = read_notice()
-        notice = Notice(server.expects & Expect.SIBLINGS_STOP, server.deadline)
-        return self._stop(notice.limit(monotonic() + timeout))
+        notice = read_notice().narrow(Expect.SIBLINGS_STOP, monotonic() + timeout)
+        return self._stop(notice)
 
     @defer_logs()
     def _stop(self, notice: Notice) -> int:
@@ -671,4 +671,5 @@ def stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
     for node in list(_running):
         if (runtime := node._runtime) is not None and not runtime.alone:  # noqa: SLF001
             with hold_off_sigterm():
-                node.renew(node.await_successor())
+                node.stop_at_exit()
+                node.renew()

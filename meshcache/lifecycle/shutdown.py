@@ -88,9 +88,9 @@ class Notice(NamedTuple):
     deadline: float = NEVER
     is_final: bool = True
 
-    def limit(self, deadline: float) -> Notice:
-        """Return this notice with a deadline that is no later than the given one."""
-        return self._replace(deadline=min(self.deadline, deadline))
+    def narrow(self, possible: Expect, deadline: float) -> Notice:
+        """Return a notice that expects only what is *possible*, by *deadline*."""
+        return Notice(self.expects & possible, min(self.deadline, deadline))
 
 
 class Stage(Enum):
