@@ -132,14 +132,17 @@ class HostView(View):
 
 @final
 class Drainer:
-    """Takes a node up to its leave. A node may drain more than once before that."""
+    """Takes a node up to its leave. A node may drain more than once before that.
+
+    Setting `is_exiting` ends a run that is still waiting for the exit.
+    """
 
     def __init__(
         self, runtime: Runtime, make_view: Callable[[Runtime], HostView] = HostView
     ) -> None:
         self._runtime = runtime
         self._make_view = make_view
-        self._is_replaced = False
+        self.is_exiting = self._is_replaced = False
 
     def run(
         self, notice: Notice, *, leaves: bool = False, until: Stage = Stage.LEAVE
@@ -154,6 +157,9 @@ class Drainer:
         runtime, view, left = self._runtime, self._make_view(self._runtime), 0
         machine = Shutdown(notice, monotonic(), is_replaced=self._is_replaced)
         while machine.stage is not until:
+            is_early = Expect.EXIT in notice.expects
+            if is_early and self.is_exiting and machine.stage is Stage.AWAIT_EXIT:
+                return 0
             if machine.stage is Stage.HAND_OVER:
                 left += yield from self._hand_over(machine, view, notice)
             elif not machine.step(view, monotonic()):

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, Unpack, final
+from typing import Any, Final, Self, Unpack
 from weakref import WeakSet
 
 from meshcache import native
@@ -21,7 +21,6 @@ from meshcache.config import Config, Keywords, disabled
 from meshcache.config.config import copy_config
 from meshcache.config.timers import (
     CLOSE_TIMEOUT,
-    EXIT_DELAY,
     JOB_LEAVE_TIMEOUT,
     LEAVE_TIMEOUT,
     LOG_TIMEOUT,
@@ -77,7 +76,7 @@ from meshcache.runtime.metrics.incidents import IncidentLog
 from meshcache.runtime.runtime import EventCallback, Runtime, StoreChanged
 from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
-from meshcache.threads import CooperativeLock, allocate_lock, start_thread
+from meshcache.threads import CooperativeLock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
 _log = Logger("meshcache.node")
@@ -93,36 +92,6 @@ class NodeState(Enum):
     STOPPED = "stopped"
     DISABLED = "disabled"
     """MESHCACHE_DISABLE is set: every cache is empty and every loader runs."""
-
-
-@final
-class _EarlyDrain:
-    """A handover while a stopping server still waits for its connections."""
-
-    def __init__(self) -> None:
-        self._lock = allocate_lock()
-        self._due_at = NEVER
-        self._join: Callable[[float], bool] | None = None
-        self._is_closed = False
-
-    def poll(self, drain: Callable[[], None]) -> None:
-        """Call *drain* in a thread if the server was told to stop and lingers."""
-        if self._is_closed or not is_server_stopping():
-            return
-        if self._due_at == NEVER:
-            has_time = read_notice().deadline > monotonic() + CLOSE_TIMEOUT
-            self._due_at = monotonic() + (EXIT_DELAY if has_time else 0.0)
-        with self._lock:
-            if monotonic() >= self._due_at and not self._is_closed:
-                self._is_closed = True
-                self._join = start_thread("drain", drain)
-
-    def finish(self, until: float) -> None:
-        """Start no handover from now on, and wait for one that has begun."""
-        with self._lock:
-            self._is_closed = True
-        if self._join is not None:
-            self._join(max(0.0, until - monotonic()))
 
 
 class Lifecycle:
@@ -156,7 +125,7 @@ class Lifecycle:
         self._incidents = IncidentLog()
         self._cpu = CpuMonitor()
         self._readiness = Readiness()
-        self._early_drain = _EarlyDrain()
+        self._join_early_drain: Callable[[float], bool] | None = None
         watch_forks(self)
 
     def __repr__(self) -> str:
@@ -230,9 +199,8 @@ class Lifecycle:
         config = self.config
         if self._alone:
             config = copy_config(config, host_lane=False)
-        self._incidents, self._early_drain = IncidentLog(), _EarlyDrain()
-        self._cpu = CpuMonitor()
-        self._is_leaving = False
+        self._incidents, self._cpu = IncidentLog(), CpuMonitor()
+        self._is_leaving, self._join_early_drain = False, None
         is_asked = self._kind is ProcessKind.SERVING
         if is_asked or config.redis or config.memcached or is_worker():
             self._kind = ProcessKind.SERVING
@@ -279,8 +247,7 @@ class Lifecycle:
                 partial(stop_with_uvicorn, stop_before_sigterm), is_urgent=lacks_hook
             ),
             "drain while the server lingers": Task(
-                partial(self._early_drain.poll, self._drain_before_exit),
-                is_urgent=is_server_stopping,
+                partial(self._start_early_drain, runtime), is_urgent=is_server_stopping
             ),
             "log incidents": Task(
                 partial(self._log_incidents, runtime),
@@ -478,6 +445,10 @@ class Lifecycle:
             self._readiness.mark_draining()
         if runtime is None or drainer is None:
             return 0
+        if notice.is_final and Expect.EXIT not in notice.expects:
+            drainer.is_exiting, left = True, max(0.0, notice.deadline - monotonic())
+            if self._join_early_drain is not None:
+                self._join_early_drain(left - min(LEAVE_TIMEOUT, left * LEAVE_SHARE))
         with closing(drainer.run(notice, leaves=leaves, until=until)) as pauses:
             try:
                 while True:
@@ -485,10 +456,17 @@ class Lifecycle:
             except StopIteration as end:
                 return int(end.value)
 
-    def _drain_before_exit(self) -> None:
+    def _start_early_drain(self, runtime: Runtime) -> None:
+        if is_server_stopping() and not (runtime.alone or self._join_early_drain):
+            drain = partial(self._drain_before_exit, Expect.EXIT)
+            with suppress(RuntimeError):  # The interpreter is exiting already.
+                self._join_early_drain = start_thread("drain", drain)
+
+    def _drain_before_exit(self, also: Expect = Expect.NOTHING) -> None:
         """Hand over, and stay a client for the requests that are still running."""
         if (runtime := self._runtime) is not None and not runtime.alone:
-            self._drain(self._read_notice())
+            notice = self._read_notice()
+            self._drain(Notice(notice.expects | also, notice.deadline))
 
     def _read_notice(self, *, is_told: bool = False) -> Notice:
         """Return the notice for an exit that begins now."""
@@ -515,7 +493,6 @@ class Lifecycle:
     def _stop(self, notice: Notice) -> int:
         end, timeout = notice.deadline, max(0.0, notice.deadline - monotonic())
         flush_logs(min(LOG_TIMEOUT, timeout / 10))  # A handler may need the cache.
-        self._early_drain.finish(end - min(LEAVE_TIMEOUT, timeout * LEAVE_SHARE))
         left = self._drain(notice, leaves=True)
         end = min(end, monotonic() + CLOSE_TIMEOUT)
         if self._publisher is not None:
@@ -546,7 +523,6 @@ class Lifecycle:
         A worker that *is_told* to stop waits only for workers that have been started.
         """
         notice = self._read_notice(is_told=is_told)
-        self._early_drain.finish(notice.deadline)
         self._drain(notice, until=Stage.AWAIT_SIBLINGS)
         return max(0.0, min(STOP_TIMEOUT, notice.deadline - monotonic()))
 
@@ -570,7 +546,7 @@ class Lifecycle:
         """Detach from the parent's runtime; the next use starts a new one."""
         runner, self._runner, self._drainer = self._runner, None, None
         self._lock = CooperativeLock()
-        self._readiness, self._early_drain = Readiness(), _EarlyDrain()
+        self._readiness, self._join_early_drain = Readiness(), None
         self._publisher, self._worker_check_at = None, 0.0
         self._kind = ProcessKind.SCRIPT
         self._totals.after_fork_in_child()

@@ -6,6 +6,7 @@ killed. The server gives `Notice` of what can still happen, and of how much time
 left. The process keeps serving while it passes through these states:
 
     state           waits until                        at most
+    AWAIT_EXIT      the server lets this process exit  EXIT_DELAY
     AWAIT_WORKER    a new worker has joined the host   REPLACEMENT_TIMEOUT to appear,
                                                        LOADING_TIMEOUT to load
     AWAIT_HOST      other hosts have room, and a new   REPLACEMENT_TIMEOUT for each
@@ -33,6 +34,8 @@ from typing import Final, NamedTuple, Protocol, final
 
 from meshcache.clock import NEVER
 from meshcache.config.timers import (
+    CLOSE_TIMEOUT,
+    EXIT_DELAY,
     HANDOVER_STALL_TIMEOUT,
     LEAVE_TIMEOUT,
     LOADING_TIMEOUT,
@@ -56,6 +59,8 @@ class Expect(Flag):
     """What can happen before this process exits, and is worth waiting for."""
 
     NOTHING = 0
+    EXIT = auto()
+    """The server may finish its requests soon. The exit then runs the stop instead."""
     NEW_WORKER = auto()
     """The server may yet start another worker."""
     LOADING_WORKER = auto()
@@ -94,8 +99,9 @@ class Notice(NamedTuple):
 
 
 class Stage(Enum):
-    """The states of a stop; see the module's table."""
+    """The states of a stop, in their order; see the module's table."""
 
+    AWAIT_EXIT = auto()
     AWAIT_WORKER = auto()
     AWAIT_HOST = auto()
     AWAIT_SIBLINGS = auto()
@@ -181,7 +187,7 @@ class Shutdown:
     """
 
     def __init__(self, notice: Notice, now: float, *, is_replaced: bool) -> None:
-        self.stage, self.outcome = Stage.AWAIT_WORKER, Outcome.HOST_STAYS
+        self.stage, self.outcome = Stage.AWAIT_EXIT, Outcome.HOST_STAYS
         self.is_replaced = is_replaced
         self.partitions_left = 0
         self._expects = notice.expects
@@ -189,7 +195,9 @@ class Shutdown:
         self._leave_at = notice.deadline - min(LEAVE_TIMEOUT, LEAVE_SHARE * seconds)
         self.cutoff = self._leave_at - min(SWITCH_SECONDS, SWITCH_SHARE * seconds)
         self._waits_end_at = now + WAIT_SHARE * (self.cutoff - now)
-        self._replacement_due_at = now + REPLACEMENT_TIMEOUT
+        awaits_exit = Expect.EXIT in notice.expects and seconds > CLOSE_TIMEOUT
+        self._exit_due_at = now + EXIT_DELAY if awaits_exit else now
+        self._replacement_due_at = self._exit_due_at + REPLACEMENT_TIMEOUT
         self._entered_at = self._moved_at = self._had_taker_at = now
         self._progress: Progress | None = None
 
@@ -205,19 +213,19 @@ class Shutdown:
     def _choose_stage(self, view: View, now: float) -> Stage:
         may_wait = now < self._waits_end_at
         match self.stage:
-            case Stage.AWAIT_WORKER if not (
-                self._awaits_worker(view, now) and may_wait
-            ):
-                return Stage.AWAIT_HOST
-            case Stage.AWAIT_HOST if not (may_wait and self._awaits_host(view, now)):
-                return Stage.AWAIT_SIBLINGS
-            case Stage.AWAIT_SIBLINGS if not (may_wait and self._awaits_siblings(view)):
-                return Stage.MEET_SIBLING
+            case Stage.AWAIT_EXIT:
+                waits = now < self._exit_due_at
+            case Stage.AWAIT_WORKER:
+                waits = self._awaits_worker(view, now) and may_wait
+            case Stage.AWAIT_HOST:
+                waits = may_wait and self._awaits_host(view, now)
+            case Stage.AWAIT_SIBLINGS:
+                waits = may_wait and self._awaits_siblings(view)
             case Stage.MEET_SIBLING:
                 return self._meet_sibling(view, now)
-            case Stage.HAND_OVER:
+            case _:
                 return self._hand_over(view, now)
-        return self.stage
+        return self.stage if waits else Stage(self.stage.value + 1)
 
     def _awaits_worker(self, view: View, now: float) -> bool:
         """Tell a server that replaces all its workers from a host that stops."""

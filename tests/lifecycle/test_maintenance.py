@@ -124,7 +124,6 @@ class Causes:
         self.node._monitor._check_at = monotonic()
 
     def stop_server(self):
-        self.patch.setattr(lifecycle, "EXIT_DELAY", 3600)
         self.patch.setattr(rq, "is_stopping", lambda: True)
 
     def remove_store(self):
