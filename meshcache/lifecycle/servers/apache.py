@@ -19,9 +19,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from meshcache.clock import NEVER, monotonic
-from meshcache.lifecycle.servers.signals import (
-    warn_once,
-)
+from meshcache.lifecycle.servers.signals import warn_once
 from meshcache.lifecycle.shutdown import Expect, Notice
 
 KILL_SECONDS: Final = 3.0

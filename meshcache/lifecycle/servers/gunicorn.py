@@ -14,14 +14,8 @@ from typing import Any, Final, final
 from meshcache.clock import NEVER, monotonic
 from meshcache.config.timers import LOADING_TIMEOUT
 from meshcache.host.lingering import list_workers
-from meshcache.lifecycle.servers.signals import (
-    find_sigterm_receiver,
-)
-from meshcache.lifecycle.servers.stacks import (
-    Stack,
-    is_in,
-    list_main_calls,
-)
+from meshcache.lifecycle.servers.signals import find_sigterm_receiver
+from meshcache.lifecycle.servers.stacks import Stack, is_in, list_main_calls
 from meshcache.lifecycle.shutdown import LEAVE_SHARE, RECYCLED, TOLD, Expect, Notice
 
 MAX_FORK_LEAD: Final = 1.0

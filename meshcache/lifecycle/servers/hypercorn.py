@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from meshcache.lifecycle.servers.signals import (
-    warn_of_unknown_release,
-)
+from meshcache.lifecycle.servers.signals import warn_of_unknown_release
 from meshcache.lifecycle.shutdown import RECYCLED, Expect, Notice
 
 

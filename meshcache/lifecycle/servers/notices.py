@@ -20,9 +20,7 @@ from meshcache.lifecycle.servers import (
     uvicorn,
     uwsgi,
 )
-from meshcache.lifecycle.servers.stacks import (
-    list_calls,
-)
+from meshcache.lifecycle.servers.stacks import list_calls
 from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
 
 

@@ -7,12 +7,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import NoReturn
 
-from meshcache.lifecycle.servers.signals import (
-    find_sigterm_receiver,
-)
-from meshcache.lifecycle.servers.stacks import (
-    Stack,
-)
+from meshcache.lifecycle.servers.signals import find_sigterm_receiver
+from meshcache.lifecycle.servers.stacks import Stack
 
 
 def is_work_horse(calls: Stack) -> bool:

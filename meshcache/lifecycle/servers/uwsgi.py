@@ -13,9 +13,7 @@ from functools import cache
 from typing import Any
 
 from meshcache.forks import notice_fork
-from meshcache.lifecycle.servers.signals import (
-    warn_once,
-)
+from meshcache.lifecycle.servers.signals import warn_once
 from meshcache.lifecycle.shutdown import RECYCLED, TOLD, UNEXPLAINED, Expect, Notice
 
 

@@ -15,18 +15,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, TypeAlias, final
 
-from meshcache.lifecycle.servers import (
-    apache,
-    celery,
-    gunicorn,
-    rq,
-    uwsgi,
-    waitress,
-)
-from meshcache.lifecycle.servers.signals import (
-    is_sigterm_handled,
-    warn_once,
-)
+from meshcache.lifecycle.servers import apache, celery, gunicorn, rq, uwsgi, waitress
+from meshcache.lifecycle.servers.signals import is_sigterm_handled, warn_once
 from meshcache.lifecycle.servers.stacks import (
     Stack,
     is_in,
