@@ -1,0 +1,59 @@
+"""Memoized results outlive an upgrade, and invalidations cross between releases."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.releases import test_upgrade
+from tests.releases.test_upgrade import CHECKOUT, settle
+
+calls = pytest.importorskip("tests.releases.memoized_calls", exc_type=ImportError)
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+previous, start = test_upgrade.previous, test_upgrade.start
+
+RECORD = Path(__file__).with_name("calls") / "60bf99f.json"
+
+
+def test_calls_have_the_keys_that_the_previous_release_recorded():
+    recorded = json.loads(RECORD.read_text())
+    current = json.loads(subprocess.check_output([sys.executable, calls.__file__]))
+    # A key's variant includes the bytecode, which each Python has in its own way.
+    start = 0 if recorded["python"] == current["python"] else 19
+
+    assert {name: recorded["keys"][name][start:] for name in calls.KEPT} == {
+        name: current["keys"][name][start:] for name in calls.KEPT
+    }
+
+
+@pytest.mark.parametrize(
+    ("identity", "own_host"),
+    [("auto", True), pytest.param("code", False, marks=pytest.mark.release)],
+)
+def test_results_and_invalidations_cross_both_ways(start, previous, identity, own_host):
+    both = [start(each, own_host=own_host) for each in (previous, CHECKOUT)]
+    settle(*both)
+    for each in both:
+        each("globals().update(calls=import_module('memoized_calls'))")
+        each(f"globals().update(functions=calls.memoize({identity!r}))")
+
+    def load(application, price, names):
+        application(f"calls.database.update(price={price})")
+        found = application(f"calls.load(functions, {[*names]})")
+        return {name: results for name, results in found.items() if results != [1, 1]}
+
+    for loader, other in (both, both[::-1]):
+        assert {} == load(loader, 1, calls.ARGUMENTS)
+        assert {} == load(other, 2, calls.KEPT)
+        loader("functions[0](8)")
+
+        other("calls.invalidate(functions, calls.ARGUMENTS)")
+
+        reloaded = load(loader, 3, calls.ARGUMENTS)
+        assert {name: [3, 3] for name in calls.ARGUMENTS} == reloaded
+        assert 3 != loader("functions[0](8)")  # It has not removed all results.
+        loader("calls.invalidate(functions, calls.ARGUMENTS)")
