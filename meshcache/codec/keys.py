@@ -69,6 +69,7 @@ from meshcache.codec.definitions import distinguish_class
 from meshcache.codec.diagnostics import format_class, format_error, format_value
 from meshcache.codec.drivers import find_driver_converter, is_bytea
 from meshcache.codec.library import find_library_converter, is_immutable
+from meshcache.codec.readings import Reading
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import SCALARS, Scalar, find_standard_class
 from meshcache.codec.types import find_converter_by_name, key_name
@@ -117,6 +118,7 @@ class _Details(list[object]):
     They count only if `are_needed`, so other keys stay as earlier releases have them.
     """
 
+    reading: Reading
     are_needed = False
     is_attribute = False
     """Set within `_add_attributes`, which must not follow a cycle of attributes."""
@@ -155,13 +157,16 @@ def encode_key(value: Any, *, name: str = "key") -> bytes:
 
 
 @native.encoder
-def encode_argument(value: Any, *, name: str = "key") -> bytes | Detailed:
+def encode_argument(
+    value: Any, *, name: str = "key", reading: Reading | None = None
+) -> bytes | Detailed:
     """Do `encode_key` for plain data of any size, whether it is mutable or not.
 
     That includes scalars such as Django's `SafeString`. A cache's own keys exclude
     those, since deleting the equal string would miss them.
     """
     details = _Details()
+    details.reading = Reading() if reading is None else reading
     try:
         if type(value) is tuple:  # Nearly every call, so it saves two frames.
             data = _encode_elements(b"(", value, 0, details, _index)
@@ -174,6 +179,11 @@ def encode_argument(value: Any, *, name: str = "key") -> bytes | Detailed:
     if details.are_needed:
         return Detailed(data, compute_digest([dumps(details[:], _PLAIN_MARSHAL)]))
     return data
+
+
+def encode_in_call(value: object, reading: Reading | None) -> bytes | Detailed:
+    """Do `encode_argument` for the call that has this *reading*."""
+    return encode_if_compiled(value) or encode_argument(value, reading=reading)
 
 
 def strip_details(encoding: bytes | Detailed) -> bytes:
@@ -458,7 +468,7 @@ def _encode_payload(value: Any, depth: int, details: _Collected) -> bytes:
 
 def _encode_content(value: Any, depth: int, details: _Details) -> bytes:
     cls: Any = type(value)
-    details.are_needed = True
+    details.are_needed = details.reading.has_content = True
     if read := find_array_reader(cls):
         parts = _read(read, value)
         return digest_key(_encode_elements(b"R", parts, depth, details, _no_step))
@@ -477,7 +487,7 @@ def _encode_record(value: Any, depth: int, details: _Collected) -> bytes:
     given = state.pop("__pydantic_fields_set__", ())
     names, head, order = _arrange_record(_get_key_name(cls, details), *state)
     details += order, sorted(map(str.__str__, given))
-    details.are_needed = True
+    details.are_needed = details.reading.has_content = True
     values = map(state.__getitem__, names)
     return _encode_elements(head, values, depth, details, lambda at: f".{names[at]}")
 
@@ -492,9 +502,9 @@ def _arrange_record(name: str, *attributes: str) -> tuple[list[str], bytes, str]
 
 
 def _encode_opaque(value: Any, depth: int, details: _Collected) -> bytes:
-    accessor, token = ".__cache_key__", value.__cache_key__
-    if callable(token) and not isinstance(token, type):
-        accessor, token = accessor + "()", token()
+    token = (Reading() if details is None else details.reading).read_token(value)
+    is_method = callable(getattr(type(value), "__cache_key__", None))
+    accessor = ".__cache_key__()" if is_method else ".__cache_key__"
     parts = _get_key_name(type(value), details), token
     return _encode_elements(b"K", parts, depth, details, accessor.format)
 
@@ -523,7 +533,7 @@ def _add_attributes(
     for name, item in read_state(value).items():
         if name not in fields:
             own = _Details()
-            own.is_attribute = True
+            own.is_attribute, own.reading = True, details.reading
             try:
                 encoded = _encode(item, depth + 1, own)
             except Exception as error:  # A lock or an unsaved row is not content.

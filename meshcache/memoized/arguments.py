@@ -29,7 +29,14 @@ from typing import (
 )
 
 from meshcache.clock import register_generated
-from meshcache.codec.keys import MAX_KEY_BYTES, Detailed, encode_argument, strip_details
+from meshcache.codec.keys import (
+    MAX_KEY_BYTES,
+    Detailed,
+    encode_argument,
+    encode_if_compiled,
+    strip_details,
+)
+from meshcache.codec.readings import Reading
 from meshcache.errors import ConfigError, KeyRefused
 from meshcache.memoized.return_types import resolve_hint
 
@@ -188,14 +195,14 @@ class Binder:
         positional = (p for p in self._parameters if p.kind <= p.VAR_POSITIONAL)
         return [(p, _read_hint(p, scope)) for p in positional]
 
-    def encode(self, bound: Bound) -> bytes | Detailed:
+    def encode(self, bound: Bound, reading: Reading | None = None) -> bytes | Detailed:
         """Return the encoding of a canonical tuple.
 
         Raises:
             KeyRefused: an argument has no stable encoding. The message names it.
         """
         try:
-            return encode_argument(bound)
+            return encode_if_compiled(bound) or encode_argument(bound, reading=reading)
         except KeyRefused:
             if len(bound) == len(self._kept):
                 self._raise_for_argument(bound)

@@ -38,9 +38,11 @@ from meshcache.codec.keys import (
     Detailed,
     encode_argument,
     encode_if_compiled,
+    encode_in_call,
     join_elements,
     strip_details,
 )
+from meshcache.codec.readings import Reading
 from meshcache.errors import ConfigError, KeyRefused
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import POSITIONAL, RECEIVER_NAMES, Bound, signature_of
@@ -120,12 +122,12 @@ def _is_default(value: object, default: object) -> bool:
     return value is default
 
 
-def _encode_in_order(value: object) -> Detailed:
+def _encode_in_order(value: object, reading: Reading | None = None) -> Detailed:
     """Encode further arguments, with the order of their dicts among the details."""
-    encoding = encode_argument(value, name="arguments")
+    encoding = encode_argument(value, name="arguments", reading=reading)
     if isinstance(encoding, Detailed):
         return encoding
-    return Detailed(encoding, join_elements(list_dict_orders(value, [])))
+    return Detailed(encoding, join_elements(list_dict_orders(value, [], reading)))
 
 
 def _are_short(keys: list[Any]) -> bool:
@@ -155,8 +157,12 @@ class _Call:
         self._args, self._kwargs = args, kwargs
         self._further, defaults = function._parameters.bind(args, kwargs)
         is_spelled = defaults and not function._identity_has_defaults
-        self._spelling = (encode_briefly(defaults),) if is_spelled else ()
-        self._encoded = _encode_in_order(self._further) if self._further else None
+        reading = Reading()
+        self._reading: Reading | None = reading
+        self._spelling = (encode_briefly(defaults, reading),) if is_spelled else ()
+        self._encoded = (
+            _encode_in_order(self._further, reading) if self._further else None
+        )
         self._is_short = not (self._further or is_spelled) and _are_short(keys)
         self._has_objects = not self._is_short and has_object_arguments(
             [*keys, *self._further.values()]
@@ -178,6 +184,8 @@ class _Call:
         runtime = region.runtime or region.bind()
         if not self._is_short:
             self._located = self._locate_all(keys)
+            if self._reading is not None:
+                self._reading.close()
         return runtime, load_many(region, runtime, self._make_batch(runtime))
 
     def delete(self) -> tuple[Runtime | None, Steps[int]]:
@@ -191,8 +199,13 @@ class _Call:
         return self._located[key]
 
     def matches(self, keys: Sequence[Any]) -> bool:
+        reading = self._reading
+        if reading and not reading.has_same_objects():
+            return False
         try:
-            if self._further and self._encoded != _encode_in_order(self._further):
+            if self._further and self._encoded != _encode_in_order(
+                self._further, reading
+            ):
                 return False
             located = self._locate_all(filter(is_mutable, keys))
             return located.items() <= self._located.items()
@@ -202,10 +215,11 @@ class _Call:
     def snapshot(self) -> Batch:
         clone, arguments = copy(self), (self._args, self._kwargs, self._further)
         clone._args, clone._kwargs, clone._further = Snapshot().copy(arguments)
+        clone._reading = None  # Its caller has moved on, so it asks the objects again.
         return clone._make_batch(None)
 
     def _encode(self, key: object) -> bytes | Detailed:
-        own = encode_argument(key)
+        own = encode_in_call(key, self._reading)
         if self._encoded is None:
             return own
         encoded, details = (own, b"") if isinstance(own, bytes) else own
@@ -216,10 +230,9 @@ class _Call:
     def _locate_all(self, keys: Iterable[Any]) -> dict[Any, tuple[object, bytes]]:
         region, spelling = self._region, self._spelling
         room = 0 if spelling else region.max_key_bytes - len(region.prefix)
-        encode = self._encode if self._further else encode_argument
         located: dict[Any, tuple[object, bytes]] = {}
         for key in keys:
-            if type(encoding := encode(key)) is bytes and len(encoding) <= room:
+            if type(encoding := self._encode(key)) is bytes and len(encoding) <= room:
                 near_key = key if type(key) in _OWN_NEAR_KEYS else encoding
                 located[key] = near_key, region.prefix + encoding
             else:

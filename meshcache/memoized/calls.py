@@ -33,9 +33,11 @@ from meshcache.codec.keys import (
     Detailed,
     digest_key,
     encode_argument,
+    encode_in_call,
     encode_key,
     strip_details,
 )
+from meshcache.codec.readings import Reading
 from meshcache.codec.scalars import find_standard_class
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 from meshcache.config.notices import log_notice
@@ -44,6 +46,7 @@ from meshcache.hashing import VARIANT, strip_variant
 from meshcache.interrupts import is_interrupt
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.memoized.notices import explain_invalid_key, is_invalid_key
+from meshcache.model import MISSING
 from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.lookups import PLAIN_TYPES, are_plain
 from meshcache.operations.options import Settings
@@ -74,6 +77,8 @@ class Call:
         canonical: `bound` as a dict key: plain values, or their encoding.
         spelling: the order of dicts and keywords, if the function can observe it.
         near_key: `canonical` and `spelling` together, for the near cache.
+        keyed: what `canonical` was made from: `bound`, or the result of `key=`.
+        reading: what was read from the objects in that.
     """
 
     args: Bound
@@ -82,6 +87,8 @@ class Call:
     canonical: object
     spelling: Spelling
     near_key: object
+    keyed: object
+    reading: Reading
 
     @property
     def encoded(self) -> bytes | None:
@@ -97,8 +104,7 @@ class Call:
     @property
     def has_mutable_objects(self) -> bool:
         """Whether the key may have the content of a mutable record, array or frame."""
-        is_detailed = type(self.canonical) is Detailed
-        return is_detailed and not is_cache_key(self.bound) and self.has_objects
+        return type(self.canonical) is Detailed and self.reading.has_content
 
 
 @final
@@ -127,33 +133,33 @@ class CallKeys:
         is_simple = settings.key is None and self.binder.is_reversible and not number
         self.has_short_keys: Final = self._is_wrapped and is_simple
 
-    def canonical_key(self, bound: Bound) -> object:
+    def canonical_key(self, bound: Bound, reading: Reading) -> object:
         """Return canonical arguments as a key for the near cache."""
         if self.is_method and bound:
-            try:
-                parts = bound[0].__cache_key__(), *bound[1:]
-            except NO_KEY_METHOD:
-                pass  # The encoding raises, with advice.
-            else:
-                if are_plain(map(type, parts)):
-                    return (type(bound[0]), *parts)
+            _, token = reading.get(id(bound[0]), (None, MISSING))
+            if token is MISSING:
+                with suppress(*NO_KEY_METHOD):  # The encoding raises, with advice.
+                    reading.add(bound[0], token := bound[0].__cache_key__())
+            if are_plain(map(type, parts := (token, *bound[1:]))):
+                return (type(bound[0]), *parts)
         for argument in bound:
             if type(argument) not in PLAIN_TYPES:
-                return self.binder.encode(bound)
+                return self.binder.encode(bound, reading)
         return bound[0] if len(bound) == 1 else bound
 
     def spell(
-        self, bound: Bound, encoded: bytes | Detailed, keywords: dict[str, Any]
+        self, bound: Bound, canonical: object, keywords: Any, reading: Reading
     ) -> Spelling:
         """Return the order of a call's dicts and of its `**kwargs`."""
-        has_dicts = type(encoded) is bytes and _DICT_MARK in encoded
-        orders = list_dict_orders(bound, []) if has_dicts else ()
+        if type(canonical) not in ENCODINGS:
+            return ()
+        orders = _spell_dicts(bound, canonical, reading)
         if self.binder.takes_keywords and len(bound[-1]) > 1:
             extra = dict(bound[-1])
             return *orders, *(name for name in keywords if name in extra)
-        return tuple(orders)
+        return orders
 
-    def identify(self, args: Bound, kwargs: dict[str, Any]) -> Call:  # noqa: C901 - the hot path
+    def identify(self, args: Bound, kwargs: dict[str, Any]) -> Call:
         """Compute the cache keys of a call.
 
         Raises:
@@ -166,29 +172,29 @@ class CallKeys:
             if not self._is_wrapped:
                 raise
             bound = self.binder.bind_loosely(args, kwargs)
-        spelling, keyed = self._wrapper, bound
+        spelling, reading = self._wrapper, Reading()
+        keyed: object = bound
         canonical: object
         if self._make_key is not None:
-            keyed = (self._make_key(*args, **kwargs),)
+            keyed = self._make_key(*args, **kwargs)
             try:
-                canonical = encode_argument(keyed[0])
+                canonical = encode_in_call(keyed, reading)
             except KeyRefused:  # The compiled encoder takes no name.
-                canonical = encode_argument(keyed[0], name="the result of key=")
+                canonical = encode_argument(keyed, name="the result of key=")
         else:
-            canonical = self.canonical_key(bound)
+            canonical = self.canonical_key(bound, reading)
             if self._is_wrapped:
                 spelling += len(args), *kwargs
                 if not self.binder.is_reversible:
-                    spelling += tuple(self._encode_if_shiftable(args, kwargs))
-        if type(canonical) is bytes or type(canonical) is Detailed:
-            if not self.needs_original_call:
-                spelling = self.spell(bound, canonical, kwargs)
-            elif type(canonical) is bytes and _DICT_MARK in canonical:
-                spelling += tuple(list_dict_orders(keyed, []))
+                    spelling += tuple(self._encode_if_shiftable(args, kwargs, reading))
+        if not self.needs_original_call:
+            spelling = self.spell(bound, canonical, kwargs, reading)
+        elif type(canonical) is bytes:
+            spelling += _spell_dicts(keyed, canonical, reading)
         near_key = (canonical, spelling) if spelling else canonical
         if self.has_short_keys and not kwargs and are_plain(map(type, args)):
             near_key = (args,)
-        return Call(args, kwargs, bound, canonical, spelling, near_key)
+        return Call(args, kwargs, bound, canonical, spelling, near_key, keyed, reading)
 
     def identify_partial(self, args: Bound, kwargs: dict[str, Any]) -> list[Call]:
         """Return the calls that these arguments mean if ignored ones may be left out.
@@ -207,7 +213,7 @@ class CallKeys:
         return calls
 
     def _encode_if_shiftable(
-        self, args: Bound, kwargs: dict[str, Any]
+        self, args: Bound, kwargs: dict[str, Any], reading: Reading
     ) -> Iterator[bytes]:
         """Yield the positional arguments, if a decorator could insert one before them.
 
@@ -228,7 +234,7 @@ class CallKeys:
             if name and binder.is_in_place(place, cls, len(args)):
                 continue
             with suppress(KeyRefused):
-                yield encode_briefly(argument)
+                yield encode_briefly(argument, reading)
                 if name:
                     self._warn_of_counted_argument(name, args, kwargs)
 
@@ -246,7 +252,9 @@ class CallKeys:
     def encode(self, call: Call) -> bytes | Detailed:
         """Return the encoding of the canonical arguments of *call*."""
         key = call.canonical
-        return key if isinstance(key, ENCODINGS) else self.binder.encode(call.bound)
+        if isinstance(key, ENCODINGS):
+            return key
+        return self.binder.encode(call.bound, call.reading)
 
     def copy_arguments(self, call: Call) -> tuple[Bound, dict[str, Any]]:
         """Return a snapshot of the arguments. Ignored ones are not copied."""
@@ -257,18 +265,31 @@ class CallKeys:
         return args, {k: copies.get(id(v), v) for k, v in call.kwargs.items()}
 
     def matches(self, call: Call, args: Bound, kwargs: dict[str, Any]) -> bool:
-        """Whether these arguments, which may have been mutated, have *call*'s key."""
+        """Make the key of these arguments anew, and return whether it is *call*'s."""
         try:
             return self.identify(args, kwargs).near_key == call.near_key
         except Exception:  # noqa: BLE001 - the mutated arguments have no key
             return False
 
-    def has_same_objects(self, call: Call) -> bool:
-        """Whether no `__cache_key__` in *call* now names another object."""
-        with suppress(Exception):  # A row has no key once its session has closed.
-            now = self.identify(call.args, call.kwargs)
-            return (now.encoded or now.canonical) == (call.encoded or call.canonical)
-        return True
+    def is_unchanged(self, call: Call) -> bool:
+        """Do `matches` for its own arguments, without `key=` or a `__cache_key__`."""
+        key, reading = call.canonical, call.reading
+        try:
+            if type(key) in ENCODINGS and key != encode_in_call(call.keyed, reading):
+                return False
+            orders = [*_spell_dicts(call.keyed, key, reading)]
+        except Exception:  # noqa: BLE001 - the mutated arguments have no key
+            return False
+        before = [each for each in call.spelling if type(each) is bytes]
+        is_in_order = orders == before[len(before) - len(orders) :]
+        return is_in_order and reading.has_same_objects()
+
+
+def _spell_dicts(value: object, canonical: object, reading: Reading) -> Spelling:
+    """Return the order of the dicts in *value*, unless its key has that already."""
+    if type(canonical) is bytes and _DICT_MARK in canonical:
+        return tuple(list_dict_orders(value, [], reading))
+    return ()
 
 
 def build_key(prefix: bytes, encoding: bytes | Detailed, spelling: Spelling) -> bytes:
@@ -280,9 +301,9 @@ def build_key(prefix: bytes, encoding: bytes | Detailed, spelling: Spelling) -> 
     return prefix + encoded
 
 
-def encode_briefly(argument: object) -> bytes:
+def encode_briefly(argument: object, reading: Reading) -> bytes:
     """Return bytes of a bounded size that identify an argument."""
-    encoding = encode_argument(argument)
+    encoding = encode_in_call(argument, reading)
     if isinstance(encoding, Detailed):
         return digest_key(encoding.encoded) + encoding.details
     return encoding if len(encoding) <= MIN_CALL_KEY else digest_key(encoding)
@@ -363,12 +384,14 @@ def _read_fields(value: Any) -> dict[str, Any]:
     return {name: getattr(value, name, None) for name in names}
 
 
-def list_dict_orders(value: Any, orders: list[bytes]) -> list[bytes]:
+def list_dict_orders(
+    value: Any, orders: list[bytes], reading: Reading | None
+) -> list[bytes]:
     """Append to *orders* the key order of each dict in *value* with several keys."""
     cls = type(value)
     if cls is dict:
         if len(value) > 1:
-            order = encode_argument(tuple(value))
+            order = encode_in_call(tuple(value), reading)
             orders.append(order if isinstance(order, bytes) else order.encoded)
         children = value.values()
     elif cls in {list, tuple} or _is_named_tuple(cls):
@@ -377,8 +400,28 @@ def list_dict_orders(value: Any, orders: list[bytes]) -> list[bytes]:
         children = _read_fields(value).values()
     for child in children:
         if type(child) not in _SCALARS:
-            list_dict_orders(child, orders)
+            list_dict_orders(child, orders, reading)
     return orders
+
+
+def list_parts(arguments: list[object]) -> list[object]:
+    """Return the *arguments* and all objects in their containers.
+
+    Two such lists have the identical objects unless a container has changed.
+    """
+    parts: list[Any] = [*arguments]
+    seen = set[int]()
+    for part in parts:
+        if (cls := type(part)) in _SCALARS or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if cls in CONTAINER_TYPES or cls is bytearray or _is_named_tuple(cls):
+            parts += part
+            parts += part.values() if cls is dict else ()
+        else:
+            parts += _read_fields(part).values()
+        parts.append(Ellipsis)  # An item may move from one container to the next.
+    return parts
 
 
 def _is_named_tuple(cls: type) -> bool:

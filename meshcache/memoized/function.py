@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
 from meshcache.clock import monotonic
+from meshcache.codec.readings import Reading
 from meshcache.codec.values import codec
 from meshcache.errors import ValueTooLarge
 from meshcache.memoized.aliases import Aliases
@@ -268,16 +269,18 @@ _HOST_HIT: Final = """\
 
 _METHOD_HIT: Final = """\
     if (_mesh_runtime := _mesh_region.runtime) is not None:
-        _mesh_value = _mesh_memo.read_plain(_mesh_runtime, {key}, ({bound}))
+        _mesh_value = _mesh_memo.read_plain(
+            _mesh_runtime, {key}, ({bound}), {reading}
+        )
         if _mesh_value is not _mesh_missing:
             return _mesh_value
 """
 
 _OTHER_CALLS: Final = """\
-    _mesh_value = _mesh_memo.read_bound(({bound}), ({values}))
-    if _mesh_value is not _mesh_missing:
+    _mesh_value = _mesh_memo.read_bound(({bound}), ({values}), {reading})
+    if _mesh_type_of(_mesh_value) is not _mesh_call:
         return _mesh_value
-    return {call}(*_mesh_spread(({values})))
+    return {call}(_mesh_value)
 """
 
 
@@ -292,14 +295,14 @@ def build_wrapper(memo: Memo) -> Callable[..., Any]:
             value = near_value(region, (args,))
             if value is not MISSING:
                 return value
-        return memo.call(args, kwargs)
+        return memo.call(memo.keys.identify(args, kwargs))
 
     async def acall(*args: Any, **kwargs: Any) -> Any:
         if is_short and region.entries and not kwargs and are_plain(map(type, args)):
             value = near_value(region, (args,))
             if value is not MISSING:
                 return value
-        return await memo.acall(args, kwargs)
+        return await memo.acall(memo.keys.identify(args, kwargs))
 
     return acall if memo.is_async else call
 
@@ -307,8 +310,13 @@ def build_wrapper(memo: Memo) -> Callable[..., Any]:
 def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
     binder = memo.binder
     call = "await _mesh_memo.acall" if memo.is_async else "_mesh_memo.call"
-    body = _format_plain_hit(memo) if binder.is_fixed else ""
-    body += _OTHER_CALLS.format(bound=binder.bound, values=binder.values, call=call)
+    reading = "_mesh_reading()"
+    if binder.is_fixed and memo.keys.is_method:
+        reading += f".add({binder.kept[0]}, _mesh_object_key)"
+    body = _format_plain_hit(memo, reading) if binder.is_fixed else ""
+    body += _OTHER_CALLS.format(
+        bound=binder.bound, values=binder.values, reading=reading, call=call
+    )
     scope = {
         "no_key_method": NO_KEY_METHOD,
         "type_of": type,
@@ -321,13 +329,14 @@ def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
         "lookups": lookups,
         "reads": reads,
         "missing": MISSING,
-        "spread": binder.spread,
+        "reading": Reading,
+        "call": Call,
     }
     named = {RESERVED_PREFIX + name: value for name, value in scope.items()}
     return binder.define(body, named, is_async=memo.is_async)
 
 
-def _format_plain_hit(memo: Memo) -> str:
+def _format_plain_hit(memo: Memo, reading: str) -> str:
     """Return the source that answers a call with plain arguments from this host."""
     plain = parts = memo.binder.kept
     source, value = "", "_mesh_value"
@@ -339,7 +348,7 @@ def _format_plain_hit(memo: Memo) -> str:
         value = f"_mesh_region.codec.decode({value})"
     key = parts[0] if len(parts) == 1 else f"({', '.join(parts)})"
     host_hit = _METHOD_HIT if memo.keys.is_method else _HOST_HIT
-    guarded = host_hit.format(key=key, bound=memo.binder.bound)
+    guarded = host_hit.format(key=key, bound=memo.binder.bound, reading=reading)
     if native.built and not memo.keys.is_method:  # C checks the types faster.
         arguments = ", ".join(parts)
         source = _NEAR_HIT.format(find="find_near_call", key=arguments, value=value)

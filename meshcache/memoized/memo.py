@@ -11,18 +11,19 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
 from meshcache.codec.keys import Detailed, decode_key, encode_key
+from meshcache.codec.readings import Reading
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import Bound
 from meshcache.memoized.calls import (
+    ENCODINGS,
     Call,
     CallKeys,
     Spelling,
     build_key,
     has_object_arguments,
-    is_cache_key,
     is_mutable,
 )
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
@@ -82,7 +83,9 @@ class Memo:
         self.binder: Final = self.keys.binder
         self.aliases: Final = Aliases(region, None if settings.key else self.binder)
         self._seen_types: set[tuple[type, ...]] = set()
-        self.is_async: Final = iscoroutinefunction(get_call_target(function))
+        self.is_async: Final = any(  # Cython's functions are objects with a `__call__`.
+            map(iscoroutinefunction, (function, get_call_target(function)))
+        )
         self.loop: asyncio.AbstractEventLoop | None = None
         self._settings = settings
         self._errors = index_by_name(settings.policy.errors)
@@ -124,44 +127,49 @@ class Memo:
 
     async def prepare(self, call: Call) -> None:
         """Compute the fingerprint of *call* without blocking the event loop."""
+        call.reading.close()  # Other tasks may run from here on.
         await self.region.prepare()
         if call.has_objects and not is_bypassed():
             await self.identity.prepare(has_objects=True)
 
     # --- calls -------------------------------------------------------------------
 
-    def read_bound(self, bound: Bound, values: Bound) -> Any:
-        """Return a local hit or MISSING, for arguments bound by the interpreter.
+    def read_bound(self, bound: Bound, values: Bound, reading: Reading) -> Any:
+        """Return a local hit or else the `Call`, for arguments that are already bound.
 
         Args:
             bound: the canonical arguments.
             values: the value of every parameter.
+            reading: has the key of `self`, if the wrapper has asked for that.
         """
-        region = self.region
-        runtime = region.runtime
-        if runtime is None:
-            return MISSING
-        key = self.keys.canonical_key(bound)
-        if type(key) is not bytes and type(key) is not Detailed:
-            return MISSING  # The wrapper has already read the local caches.
+        region, keys = self.region, self.keys
+        near_key = key = keys.canonical_key(bound, reading)
         if region.entries and (value := near_value(region, key)) is not MISSING:
             return value
-        near_key: object = key
-        if spelling := self.keys.spell(bound, key, values[-1]):
+        if spelling := keys.spell(bound, key, values and values[-1], reading):
             value = near_value(region, near_key := (key, spelling))
             if value is not MISSING:
                 return value
-        has_objects = has_object_arguments(bound)
-        if not self._has_seen(bound) or (
-            has_objects and True not in self.identity.fingerprints
-        ):
-            return MISSING
-        prefix = self._get_prefix(has_objects=True) if has_objects else region.prefix
-        return self._read_encoded(runtime, near_key, prefix, key, spelling)
+        runtime = region.runtime
+        if runtime is not None and isinstance(key, ENCODINGS) and self._has_seen(bound):
+            has_objects = has_object_arguments(bound)
+            if not has_objects or True in self.identity.fingerprints:
+                prefix = self._get_prefix(has_objects=has_objects)
+                value = self._read_encoded(runtime, near_key, prefix, key, spelling)
+                if value is not MISSING:
+                    return value
+        args, kwargs = self.binder.spread(values)
+        return Call(args, kwargs, bound, key, spelling, near_key, bound, reading)
 
-    def read_plain(self, runtime: Runtime, near_key: object, bound: Bound) -> Any:
+    def read_plain(
+        self,
+        runtime: Runtime,
+        near_key: object,
+        bound: Bound,
+        reading: Reading | None = None,
+    ) -> Any:
         """Return a local hit or MISSING, for plain arguments that may be long."""
-        encoding = self.binder.encode(bound)
+        encoding = self.binder.encode(bound, reading)
         return self._read_encoded(runtime, near_key, self.region.prefix, encoding, ())
 
     def _read_encoded(
@@ -185,18 +193,16 @@ class Memo:
         value = read_host(region, runtime, near_key, None, monotonic(), full)
         return MISSING if value is ABSENT else value
 
-    def call(self, args: Bound, kwargs: dict[str, Any]) -> Any:
+    def call(self, call: Call) -> Any:
         """Return the result of a call, from the cache or from a load."""
         runtime = self.region.runtime or self.region.bind()
-        call = self.keys.identify(args, kwargs)
         value = self._read_local(runtime, call)
         if value is not MISSING:
             return value
         return run(runtime, self._load(runtime, call))
 
-    async def acall(self, args: Bound, kwargs: dict[str, Any]) -> Any:
+    async def acall(self, call: Call) -> Any:
         """Return the result of calling an `async def` function; see `call`."""
-        call = self.keys.identify(args, kwargs)
         if self.region.runtime is None or True not in self.identity.fingerprints:
             await self.prepare(call)
         runtime = self.region.runtime or self.region.bind()
@@ -235,7 +241,7 @@ class Memo:
             return value
         prefix = region.prefix
         if type(encoding) is not bytes and type(encoding) is not Detailed:
-            encoding = self.binder.encode(call.bound)
+            encoding = self.binder.encode(call.bound, call.reading)
         elif not self._has_seen(call.bound):
             return MISSING
         elif has_object_arguments(call.bound):
@@ -277,21 +283,27 @@ class Memo:
         The function may change its own lists, dicts and sets, as with `ids.sort()`, or
         use up what `key=` reads. Other changes keep the result private.
         """
-        matches = partial(self.keys.matches, call, call.args, call.kwargs)
+        call.reading.close()
+        has_key_function = self._settings.key is not None
+        matches = is_unchanged = partial(self.keys.is_unchanged, call)
+        if has_key_function:  # Only that function knows which arguments count.
+            matches = partial(self.keys.matches, call, call.args, call.kwargs)
         mutable = [*filter(is_mutable, call.bound)]
         request.matches_key, request.copy_result = matches, bool(mutable)
+        request.checks_only_after_wait = not self.is_async or (
+            has_key_function and not mutable
+        )
         request.snapshot = partial(self._snapshot, call)
+        request.fits_key = has_same_objects = call.reading.has_same_objects
         if call.has_mutable_objects:
-            request.fits_key = matches
-        elif not mutable and self._settings.key is None:
-            request.fits_key = partial(self.keys.has_same_objects, call)
+            request.fits_key = is_unchanged
         elif mutable and self.is_async:
-            if self._settings.key is not None:  # The rest may be too costly to watch.
-                mutable = [*filter(is_cache_key, mutable)]
-            watch = SuspensionWatch(mutable, is_strict=self._settings.key is None)
+            watch = SuspensionWatch(mutable)
             function = watch.wrap(self.function)
             request.loader = partial(function, *call.args, **call.kwargs)
-            request.fits_key = lambda: watch.is_undisturbed or matches()
+            request.fits_key = lambda: (
+                has_same_objects() if watch.is_undisturbed else matches()
+            )
 
     def _snapshot(self, call: Call, request: LoadRequest) -> LoadRequest:
         args, kwargs = self.keys.copy_arguments(call)

@@ -1,64 +1,107 @@
-"""Tell an async function's own changes to its arguments from those of other tasks."""
+"""Tell an async function's own changes to its arguments from those of other tasks.
+
+The function runs in steps, between which it is suspended. A change between two steps is
+another task's. The tasks that it starts, as `wait_for` and `gather` do, count as the
+function itself, so their steps are watched too.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from functools import wraps
-from types import coroutine
-from typing import Any, Final, final
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial, wraps
+from operator import is_
+from types import CoroutineType, coroutine
+from typing import TYPE_CHECKING, Any, Final, final
 
-from meshcache.codec.keys import encode_key
+from meshcache.memoized.calls import list_parts
+from meshcache.operations.steps import require_asyncio
 
-MAX_CHECKS: Final = 100
-"""After so many suspensions, the rest of a call counts as one."""
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+MAX_COMPARED: Final = 2_000_000
+"""After comparing so many items, the rest of a call counts as one suspension."""
 
 
 @final
 class SuspensionWatch:
-    """Notices if *arguments* may have changed while one call was suspended.
+    """Notices if *arguments* may have changed while one call was suspended."""
 
-    One that has no encoding counts as changed if the watch *is_strict*.
-    """
-
-    def __init__(self, arguments: list[object], *, is_strict: bool) -> None:
+    def __init__(self, arguments: list[object]) -> None:
         self.is_undisturbed = True
-        self._arguments, self._is_strict = arguments, is_strict
+        self._arguments = arguments
+        self._parts: list[object] | None = None
+        self._compared = 0
 
     def wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return an async *function* that runs under this watch."""
 
         @wraps(function)
         async def watched(*args: Any, **kwargs: Any) -> Any:
-            return await self._run(function(*args, **kwargs).__await__())
+            try:
+                return await self._run(function(*args, **kwargs).__await__())
+            finally:
+                self._compare()
+                self._arguments = []  # A task that it has started may live on.
 
         return watched
 
     @coroutine
     def _run(self, steps: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
         resume: Callable[[Any], Any] = steps.send
-        sent, before, count = None, None, 0
+        sent = None
         try:
             while True:
-                awaited = resume(sent)
-                if (count := count + 1) <= MAX_CHECKS:
-                    before = self._encode()
+                awaited = self._take_step(resume, sent)
                 try:
                     resume, sent = steps.send, (yield awaited)
                 except BaseException as error:  # noqa: BLE001 - passed on, as by `await`
                     resume, sent = steps.throw, error
-                if count < MAX_CHECKS and before != self._encode():
-                    self.is_undisturbed = False
         except StopIteration as end:
             return end.value
-        finally:
-            if count >= MAX_CHECKS and before != self._encode():
-                self.is_undisturbed = False
 
-    def _encode(self) -> object:
-        return self.is_undisturbed and [*map(self._encode_argument, self._arguments)]
-
-    def _encode_argument(self, argument: object) -> object:
+    def _take_step(self, resume: Callable[[Any], Any], sent: object) -> Any:
+        is_watching = self._arguments and self.is_undisturbed
+        if not is_watching or self._compared > MAX_COMPARED:
+            return resume(sent)
+        self._compare()
+        loop = require_asyncio()
+        factory = loop.get_task_factory()
+        own = partial(self._start_task, factory)
         try:
-            return encode_key(argument)
-        except Exception:  # noqa: BLE001 - the function may have put anything into it
-            return object() if self._is_strict else None
+            loop.set_task_factory(own)
+            return resume(sent)
+        finally:
+            if loop.get_task_factory() is own:
+                loop.set_task_factory(factory)
+            self._parts = list_parts(self._arguments)
+
+    def _compare(self) -> None:
+        before, self._parts = self._parts, None
+        if before is not None:
+            now = list_parts(self._arguments)
+            self._compared += len(now)
+            self.is_undisturbed &= len(now) == len(before) and all(
+                map(is_, now, before)
+            )
+
+    def _start_task(
+        self, factory: Any, loop: AbstractEventLoop, child: Any, **options: Any
+    ) -> Any:
+        """Do what the loop's own task *factory* does, with *child* under this watch."""
+        from asyncio import Task  # noqa: PLC0415 - only tasks need it
+
+        async def watched() -> Any:
+            return await self._run(child.__await__())
+
+        started: Coroutine[Any, Any, Any] = child
+        if type(child) is CoroutineType:
+            started = watched()
+            started.__qualname__ = child.__qualname__
+        if factory is None:
+            task = Task(started, loop=loop, **options)
+        else:
+            task = factory(loop, started, **options)
+        if started is not child:  # It never runs if the task is cancelled at once.
+            task.add_done_callback(lambda _: child.close())
+        return task

@@ -485,7 +485,7 @@ class _BatchLoad:
         # The leases of keys that the loader omits pass to their waiters.
         failed: BaseException = Absent()
         try:
-            loaded = yield from self._run_loader([k.key for k in keys], scope, leases)
+            loaded = yield from self._run_loader(keys, scope, leases)
             self._check_shareable(scope)
             cost = monotonic() - started
             present = [key for key in keys if key.key in loaded]
@@ -511,11 +511,13 @@ class _BatchLoad:
             yield from fail_loads([*leases.values()], failed, scope)
 
     def _run_loader(
-        self, keys: list[Any], scope: loading, leases: dict[Any, PendingLoad]
+        self, wanted: list[_Key], scope: loading, leases: dict[Any, PendingLoad]
     ) -> Steps[Mapping[Any, Any]]:
-        region, batch = self.region, self.batch
+        region, batch, keys = self.region, self.batch, [each.key for each in wanted]
         run = batch.loader if self.read else wrap_in_hooks(batch.loader)
-        limit = batch.timeout if batch.may_cancel or not self.read else None
+        # A call that hangs is a failure too, if there are values to serve instead.
+        may_cancel = batch.may_cancel or all(each.has_fallback for each in wanted)
+        limit = batch.timeout if may_cancel or not self.read else None
         step = CallLoader(partial(run, [*keys]), scope, limit)
         matches = partial(batch.call.matches, keys) if batch.call and leases else None
         check_arguments(region, matches, scope)

@@ -31,14 +31,16 @@ class LeaseClaims:
         ended: those that it has ended with an outcome, which may still be on its way.
         silent: the stores that have not taken a result in time. The call leaves their
             other leases to the engine, so that a batch waits only once.
+        has_waited: whether it has waited for another caller or another host.
     """
 
-    __slots__ = ("_requests", "ended", "local", "silent")
+    __slots__ = ("_requests", "ended", "has_waited", "local", "silent")
 
     def __init__(self) -> None:
         self.local: list[tuple[bytes, int, float]] = []
         self.ended: list[LoadLease | None] = []
         self.silent: tuple[int, ...] = ()
+        self.has_waited = False
         self._requests: list[PeerRequest] = []
 
     def watch(self, steps: Steps[Result]) -> Steps[Result]:

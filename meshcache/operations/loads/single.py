@@ -93,6 +93,8 @@ class LoadRequest:
         policy: how the result is stored.
         errors: exception classes whose constructors may be called, by name.
         matches_key: checks that the loader's mutable arguments still have this key.
+        checks_only_after_wait: nothing can change those arguments before the load,
+            unless the caller has to wait for its lease.
         fits_key: checks after a caller's own load that its result belongs to this key.
         snapshot: returns this request with copies of the mutable arguments.
         copy_result: the result may contain objects that the caller goes on changing.
@@ -117,6 +119,7 @@ class LoadRequest:
     on_acquired: Callable[[Outcome], None] | None = None
     claims: LeaseClaims | None = None
     may_cancel: bool = True
+    checks_only_after_wait: bool = False
 
     @property
     def time_limit(self) -> float | None:
@@ -277,6 +280,7 @@ def load_newer(
         in_background=True,
         on_acquired=None,
         claims=None,
+        checks_only_after_wait=False,
     )
     found = yield from _fetch_or_load(region, runtime, request)
     if found.failure is not None:
@@ -312,9 +316,9 @@ def _load_or_serve_stale(
             if newer is not PENDING:
                 newer = copy_refreshed(region, runtime, request.near_key, newer)
         else:
-            newer = yield from _fetch_or_load(
-                region, runtime, _newer_than(request, cached.got)
-            )
+            # A call that hangs is a failure too, and there is a value to serve instead.
+            request = replace(_newer_than(request, cached.got), may_cancel=True)
+            newer = yield from _fetch_or_load(region, runtime, request)
         if newer is PENDING or newer.failure is None:
             return record_read(region, cached if newer is PENDING else newer)
     except Exception as error:
@@ -399,7 +403,8 @@ def load_with_lease(
     pending.replaces = op.newer_than if request.in_background else 0
     scope, started = _create_scope(region, op), monotonic()
     try:
-        if request.matches_key is not None:
+        may_differ = claims.has_waited or not request.checks_only_after_wait
+        if may_differ and request.matches_key is not None:
             _check_request(region, request, scope)  # The wait may have been long.
         try:
             step = CallLoader(request.loader, scope, request.time_limit)
@@ -468,7 +473,7 @@ def refresh(
         NodeClosed, PeerUnavailable, SerializationError, ValueTooLarge: as a write does.
     """
     op = request.op._replace(loader="", args=b"")
-    request = replace(request, op=op, strict=True)
+    request = replace(request, op=op, strict=True, checks_only_after_wait=False)
     if runtime is None:
         yield from delete_many(region, None, [op.key])  # Raises if the node stopped.
         return (yield from load_unshared(region, request)).value

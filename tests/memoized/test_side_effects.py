@@ -1,0 +1,232 @@
+"""A call makes its key once, and a function may change its own arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import warnings
+from dataclasses import dataclass
+
+import pytest
+
+from meshcache.config.capacity import DefaultTimeout
+from meshcache.memoized import suspensions
+from meshcache.testing import isolated, time_travel
+from tests.memoized import test_contents
+from tests.memoized.generated_calls import Box, Sealed
+from tests.memoized.test_contents import memoize, memoize_many
+
+cache = test_contents.cache
+
+
+class Row:
+    """Like a row of an ORM, it has to be loaded again after a commit."""
+
+    def __init__(self):
+        self.id, self.reads = 7, 0
+
+    def __cache_key__(self):
+        self.reads += 1
+        return self.id
+
+    def commit(self):
+        del self.id
+
+
+PLACES = {
+    "directly": lambda row: row,
+    "in a list": lambda row: [row],
+    "in a tuple": lambda row: (row, 1.5),
+    "as the key of a dict": lambda row: {row: 1, "other": 2},
+    "in a dataclass": Box,
+    "in a frozen dataclass": Sealed,
+}
+
+
+def finish(result):
+    return asyncio.run(result) if asyncio.iscoroutine(result) else result
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("decorate", [memoize, memoize_many])
+@pytest.mark.parametrize("place", PLACES)
+def test_a_call_asks_an_object_for_its_key_once(cache, place, decorate, is_async):
+    def save(keys, _argument):
+        loads.append(rows[-1].commit())
+        return dict.fromkeys(keys)
+
+    async def asave(keys, argument):
+        await asyncio.sleep(0)
+        result = save(keys, argument)
+        await asyncio.sleep(0)
+        return result
+
+    cached, rows, loads = decorate(cache, asave if is_async else save), [], []
+    for _ in range(3):
+        rows.append(Row())
+        finish(cached((1,), PLACES[place](rows[-1])))
+
+    assert ([1, 1, 1], 1) == ([row.reads for row in rows], len(loads))
+
+
+@pytest.mark.parametrize("argument", [1, [1], "t" * 5000])
+@pytest.mark.parametrize("function", [lambda self, x: 1, lambda self, *more: 1])
+def test_a_method_asks_self_for_its_key_once(cache, function, argument):
+    cached, rows = memoize(cache, function), [Row() for _ in range(4)]
+    for row in rows:
+        cached(row, argument)
+
+    assert [1] * 4 == [row.reads for row in rows]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_key_function_runs_once(cache, is_async):
+    async def acommit(row):
+        row.commit()
+
+    function, row = acommit if is_async else Row.commit, Row()
+    cached = memoize(cache, function, key=lambda row: Box(row.__cache_key__()))
+    finish(cached(row)), finish(cached(Row()))
+
+    assert (1, 1) == (row.reads, cached.cache_info().misses)
+
+
+@dataclass(slots=True)
+class Visit:
+    shop: object
+
+    def __cache_key__(self):
+        return f"visit to {self.shop.item}"
+
+
+@pytest.mark.parametrize("decorate", [memoize, memoize_many])
+def test_an_object_that_gets_another_key_meanwhile_stores_nothing(cache, decorate):
+    async def locate(keys, visits):
+        await asyncio.sleep(0)
+        return dict.fromkeys(keys, visits[0].shop.item)
+
+    async def main():
+        await cached((0,), [visit := Visit(Box("Oslo"))])
+        call = asyncio.create_task(cached((1,), [visit]))
+        await asyncio.sleep(0)
+        visit.shop.item = "Rome"
+        return await call, await cached((1,), [Visit(Box("Oslo"))])
+
+    cached = decorate(cache, locate)
+
+    assert ({1: "Rome"}, {1: "Oslo"}) == asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_function_that_commits_leaves_no_transaction_open(cache):
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    from sqlalchemy.orm import Session, declarative_base
+
+    columns = {"id": sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)}
+    members = {"__tablename__": "users", "__cache_key__": lambda self: self.id}
+    user = type("User", (declarative_base(),), columns | members)
+    user.metadata.create_all(engine := sqlalchemy.create_engine("sqlite://"))
+    cached = memoize(cache, lambda session, row: session.commit(), ignore=["session"])
+
+    with Session(engine) as session:
+        session.add(row := user(id=7))
+        for place in PLACES.values():
+            cached(session, place(row))
+            assert not session.in_transaction()
+            session.commit()
+    engine.dispose()
+
+
+async def stream(messages):
+    for _ in range(500):
+        await asyncio.sleep(0)
+        messages[-1]["content"] += "word "
+    messages.append({"content": "done"})
+    await asyncio.sleep(0)
+
+
+async def stream_in_group(messages):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.wait_for(stream(messages), 60))
+
+
+RUNNERS = {
+    "await": stream,
+    "wait_for": lambda messages: asyncio.wait_for(stream(messages), 60),
+    "gather": lambda messages: asyncio.gather(stream(messages), asyncio.sleep(0)),
+    "task group": stream_in_group,
+}
+
+
+@pytest.mark.parametrize("is_disturbed", [False, True])
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_only_the_changes_of_other_tasks_keep_a_result_out(cache, runner, is_disturbed):
+    async def chat(messages):
+        started.set()
+        await RUNNERS[runner](messages)
+        return len(messages)
+
+    async def main():
+        started.clear()
+        call = asyncio.create_task(cached(messages := [{"content": "t" * 70_000}]))
+        for _ in range(300):
+            await asyncio.sleep(0.001 * (not started.is_set()))
+        if is_disturbed:
+            messages.append({"content": "another"})
+        await call
+        assert None is asyncio.get_running_loop().get_task_factory()
+        return await cached([{"content": "t" * 70_000}])
+
+    cached, started = memoize(cache, chat), asyncio.Event()
+
+    assert (2, 1 + is_disturbed) == (asyncio.run(main()), cached.cache_info().misses)
+
+
+def test_a_watch_that_has_used_its_budget_takes_any_change_for_anothers(
+    cache, monkeypatch
+):
+    monkeypatch.setattr(suspensions, "MAX_COMPARED", 100)
+    cached = memoize(cache, stream)
+    for _ in range(2):
+        asyncio.run(cached([{"content": ""}]))
+
+    assert 2 == cached.cache_info().misses
+
+
+def test_watched_tasks_come_from_the_loops_own_factory(cache):
+    def make_task(loop, coroutine, **options):
+        made.append(coroutine.__qualname__)
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    async def start(messages):
+        (task := asyncio.create_task(stream(messages))).cancel()
+        await asyncio.wait([task])
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(make_task)
+        await memoize(cache, start)([])
+        return asyncio.get_running_loop().get_task_factory()
+
+    made = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert make_task is asyncio.run(main())
+        gc.collect(1)
+    assert ("stream", []) == (made[0], [*map(str, caught)])
+
+
+@pytest.mark.parametrize("decorate", [memoize, memoize_many])
+def test_stale_if_error_ends_a_call_that_hangs(decorate):
+    async def rate(keys):
+        await asyncio.sleep(delays.pop(0))
+        return dict.fromkeys(keys, len(delays))
+
+    delays = [0.1, 3600]
+    with time_travel() as time, isolated() as node:
+        object.__setattr__(node.config, "load_timeout", DefaultTimeout(0.05))
+        cached = decorate(node.cache("c"), rate, ttl=10, stale_if_error=600)
+        assert {1: 1} == asyncio.run(cached((1,)))  # It has no value to fall back on.
+        time.advance(11)
+
+        assert {1: 1} == asyncio.run(asyncio.wait_for(cached((1,)), 5))
+        assert [] == delays
