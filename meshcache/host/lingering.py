@@ -64,11 +64,14 @@ def _read_headers(path: Path) -> Iterator[memoryview[int]]:
 def find_expiry(words: memoryview[int], now: float) -> float:
     """Return the wall time until which the store with this shared header is kept."""
     used_at, linger = float(words[SharedHeader.LIVED]), words[SharedHeader.LINGER]
+    return (now if linger and has_server(words) else used_at) + linger
+
+
+def has_server(words: memoryview[int]) -> bool:
+    """Return whether the server that this shared header names is still running."""
     server = words[SharedHeader.SERVER] if words[SharedHeader.MAGIC] == MAGIC else 0
-    is_watched = linger and server and is_this_boot(words[SharedHeader.BOOT])
-    if is_watched and server == _identify(server % 2**_PID_BITS):
-        used_at = now
-    return used_at + linger
+    is_known = bool(server) and is_this_boot(words[SharedHeader.BOOT])
+    return is_known and server == _identify(server % 2**_PID_BITS)
 
 
 def identify_server() -> int:

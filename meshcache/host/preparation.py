@@ -53,7 +53,7 @@ from meshcache.store.layout import (
     shared_bytes,
 )
 from meshcache.store.partitions import State, pack
-from meshcache.store.recovery.restart import can_restart, is_emptied
+from meshcache.store.recovery.restart import can_restart
 from meshcache.store.reservation import grow
 from meshcache.store.segment import format_segment
 from meshcache.store.shared import Shared
@@ -96,11 +96,11 @@ def reuse_files(folder: Path, size: Size, open_store: OpenStore) -> bool:
     return False
 
 
-def find_emptied(folder: Path) -> Shared | None:
-    """Return the shared part of an unused store that has handed everything over."""
+def find_unused(folder: Path) -> Shared | None:
+    """Return the shared part of an unused store, which outlives its files."""
     with suppress(*DAMAGED):
         memory = map_existing(folder / "shared")
-        if Shared.is_valid(memory, read_boot_id()) and is_emptied(Shared(memory)):
+        if Shared.is_valid(memory, read_boot_id()):
             return Shared(memory)
     return None
 

@@ -48,7 +48,7 @@ from meshcache.host.files import (
     remove_store,
 )
 from meshcache.host.leftovers import absorb_leftovers
-from meshcache.host.lingering import identify_server
+from meshcache.host.lingering import has_server, identify_server
 from meshcache.host.locks import (
     GATE,
     PROCESSES_AT,
@@ -63,7 +63,7 @@ from meshcache.host.preparation import (
     create_files,
     discard_files,
     draw_store_id,
-    find_emptied,
+    find_unused,
     reuse_files,
 )
 from meshcache.host.recovery import map_recovery
@@ -92,7 +92,9 @@ from meshcache.store.maintenance import retire_dead
 from meshcache.store.record import Entry
 from meshcache.store.recovery.restart import (
     can_outlast_reboot,
+    forget_wait,
     has_share,
+    is_emptied,
     prepare_restart,
     remove_queued_keys,
     succeed_emptied,
@@ -528,8 +530,10 @@ def _find_or_enter(path: Path, request: _Request, linger: float) -> StoreHandle:
         handle.min_linger = handle.store.shared.words[SharedHeader.LINGER]
     handle.record_heartbeat(linger)
     handle.absorb_other_layouts()
-    if server := identify_server():
-        handle.store.shared.words[SharedHeader.SERVER] = server
+    server, shared = identify_server(), handle.store.shared
+    # The child of a command must not take the place of a server that is waiting.
+    if server and not (shared.is_waiting and has_server(shared.words)):
+        shared.words[SharedHeader.SERVER] = server
     return handle
 
 
@@ -580,7 +584,10 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
         return _open_files(path, locks, request, is_first=False)
     if Access.REUSE not in request.access:
         raise ValueError("no process is using this store")
-    emptied = find_emptied(path)
+    old = find_unused(path)
+    emptied = old if old is not None and is_emptied(old) else None
+    if old is not None and not has_server(old.words):
+        forget_wait(old)
     if emptied is not None and Access.CREATE not in request.access:
         raise ValueError("this host has handed its entries over")
     try:
@@ -594,6 +601,8 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
     handle = _open_files(path, locks, request, is_first=True)
     if emptied is not None:
         succeed_emptied(handle.store.shared, emptied, monotonic())
+    elif old is not None and not old.is_opened:
+        handle.store.shared.resumed_at_ms = old.resumed_at_ms
     return handle
 
 

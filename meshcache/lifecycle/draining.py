@@ -173,8 +173,6 @@ class Drainer:
                 runtime.retire()
         elif machine.outcome is Outcome.FINISHED and notice.is_final and view.is_last():
             self._warn_of_stranded_entries()
-            if Expect.NEW_HOST in notice.expects:  # It is not just being recycled.
-                runtime.abandon_restart()
         return left
 
     def _hand_over(

@@ -502,10 +502,6 @@ class Runtime:
         """Tell the other hosts if this one keeps nothing."""
         self._driver.post(Engine.end_handover)
 
-    def abandon_restart(self) -> None:
-        """Have the application's next start wait for the other hosts afresh."""
-        self._driver.post(lambda engine, _now: engine.abandon_restart())
-
     def end_standby(self) -> None:
         """Make the node take partitions, and wait until it has; see `Standby`."""
         standby = self._engine.standby

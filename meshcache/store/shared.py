@@ -99,7 +99,7 @@ class Shared:
     store, and one of release 0.7, have 1 until they are opened.
     """
     resumed_at_ms = SharedWord[int](SharedHeader.RESUMED_AT)
-    """When the application, rather than a job, last began to wait in a restart."""
+    """When the application, rather than a job, last began to wait for other hosts."""
     emptied_at_ms = SharedWord[int](SharedHeader.EMPTIED_AT)
     """When an earlier store handed everything over, until its takers are back; or 0."""
     cold_start_until_ms = SharedWord[int](SharedHeader.COLD_START_UNTIL)
@@ -198,6 +198,11 @@ class Shared:
     def is_opened(self) -> bool:
         """Whether this host knows which partitions it owns."""
         return bool(self.words[SharedHeader.OPENED])
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this host is starting, and still waits for the other hosts."""
+        return bool(self.is_restarting) or not self.is_opened
 
     @property
     def is_ready(self) -> bool:

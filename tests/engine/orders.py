@@ -10,6 +10,11 @@ are stopped, and with a last host that never returns. The seed chooses the rest:
 gaps between the starts, backups, the kind of seeds, the job and its host, and the
 number of workers.
 
+Where all hosts stop before the first starts, the order is played in three more ways:
+with servers that end the workers of a waiting host and replace them, as gunicorn's
+`--timeout` does; the same after a reboot; and with a job on a stopped host while the
+first one waits.
+
 Every host reads all keys while it runs, and changes some when it starts. A run fails:
 
 - on an old value, unless a job has changed it whose host has yet to rejoin. If others
@@ -17,6 +22,7 @@ Every host reads all keys while it runs, and changes some when it starts. A run 
 - on a miss, unless a host with entries has stayed away for 15 s after the first start;
 - on a call that still waits a second after all such hosts are back. One whose seeds
   all refuse is back after `request_timeout`, in which other hosts may find it;
+- on a host that still waits when 15 s have passed since its own start;
 - if in the end a key is missing that no absent host has.
 """
 
@@ -26,6 +32,7 @@ import argparse
 import gc
 import logging
 import random
+import re
 import sys
 from contextlib import suppress
 from itertools import permutations, product
@@ -56,13 +63,15 @@ START_GAPS = (
 MAX_WAIT = 1.0
 MEETING_SECONDS = 0.5
 """A host that starts so shortly before a wait ends may be too late."""
+WORKER_TIMEOUTS = 4.0, 10.0
 
 
 class Run(NamedTuple):
     """A gap is the seconds before its event. A start also waits for its host's exit.
 
     In *events*, a digit is a job on that host. It ends after *job_seconds*, or else
-    when it has changed some keys.
+    when it has changed some keys. A worker that has waited for *worker_timeout* is
+    killed, and with *aborts* it first gets a second to exit.
     """
 
     events: str
@@ -72,6 +81,9 @@ class Run(NamedTuple):
     workers: int = 1
     job_seconds: float = 0.0
     seed: int = 1
+    worker_timeout: float = NEVER
+    aborts: bool = False
+    reboots: bool = False
 
 
 def list_orders(hosts: int) -> list[str]:
@@ -101,6 +113,19 @@ def list_runs(seed: int = 1) -> list[Run]:
                 ]
                 choices = (0, 1), (False, True), (1, 1, 2), (0.0, 0.0, 5.0), range(1000)
                 runs.append(Run(events, (*gaps,), *map(rng.choice, choices)))
+    for run in [run for run in runs if re.fullmatch("[a-c]{2,}[A-C]+", run.events)]:
+        killing = run._replace(
+            worker_timeout=rng.choice(WORKER_TIMEOUTS), aborts=rng.random() < 0.5
+        )
+        runs.append(killing)
+        stops = sum(map(str.islower, run.events))
+        if len(run.events) < 2 * stops:
+            runs.append(killing._replace(reboots=True))
+        else:
+            before, after = run.events[: stops + 1], run.events[stops + 1 :]
+            gaps = (*run.gaps[: stops + 1], 0.5, *run.gaps[stops + 1 :])
+            events = f"{before}{'ABC'.index(after[0])}{after}"
+            runs.append(run._replace(events=events, gaps=gaps, job_seconds=0.0))
     return runs
 
 
@@ -120,6 +145,7 @@ class Site:
         self.job_host = ""
         self.first_start_at, self.back_at = NEVER, 0.0
         self.has_given_up = False
+        self.waiting: dict[str, tuple[float, float]] = {}
         self.mesh.do(0, lambda s: self.cache(s).aset_many(dict.fromkeys(KEYS, "old")))
         self.advance(3.5)
         for seat in self.simulator.running()[: self.size]:
@@ -165,7 +191,8 @@ class Site:
 
     def check_wait(self, seat, began: float) -> None:
         is_late = self.simulator.now > max(began, self.back_at) + MAX_WAIT
-        if is_late and seat.host in self.serving and not self.kept:
+        are_back = not (self.kept or self.run.reboots)
+        if is_late and seat.host in self.serving and are_back:
             self.fail(
                 seat, began, f"a wait although all were back at {self.back_at:.2f}"
             )
@@ -182,6 +209,7 @@ class Site:
         end = self.simulator.now + seconds
         while self.simulator.now < end - 1e-9:
             self.simulator.advance(min(0.05, end - self.simulator.now))
+            self.watch_workers()
             running = {seat.host for seat in self.simulator.running()}
             for host in sorted(self.mesh.places.keys() - running):
                 floors = self.mesh.places[host].store.shared.floors
@@ -191,6 +219,27 @@ class Site:
                 self.mesh.stop_host(host)
             waited = self.simulator.now - self.first_start_at + MEETING_SECONDS
             self.has_given_up |= bool(self.kept) and waited >= BOOTSTRAP_TIMEOUT
+
+    def watch_workers(self) -> None:
+        """Replace the workers that have waited too long, as their server would."""
+        now, run = self.simulator.now, self.run
+        for host, (started_at, forked_at) in [*self.waiting.items()]:
+            seats = [seat for seat in self.simulator.running() if seat.host == host]
+            shared = self.mesh.places[host].store.shared
+            if host not in self.serving or (
+                shared.is_opened and not shared.is_restarting
+            ):
+                del self.waiting[host]
+            elif now > started_at + BOOTSTRAP_TIMEOUT + OWNER_TIMEOUT + MAX_WAIT:
+                raise InvariantBroken(f"{host} has waited since {started_at:.2f}")
+            elif not seats or now >= forked_at + run.worker_timeout + run.aborts:
+                self.mesh.stop_host(host, is_server_running=True)
+                seat = self.launch(int(host[-1]), run.workers)
+                self.mesh.begin(seat.index, self.visit)
+                self.waiting[host] = started_at, now
+                self.back_at = max(self.back_at, now + self.mesh.config.request_timeout)
+            elif 0 <= now - forked_at - run.worker_timeout < 0.05:
+                self.mesh.drain_host(host, expects=TOLD)
 
     def await_exit(self, *hosts: str) -> None:
         for _ in range(600):
@@ -228,18 +277,28 @@ class Site:
             seconds = REUNION_TIMEOUT if is_split else MAX_WAIT
             self.simulator.after(seconds, lambda: setattr(self, "job_host", ""))
         self.serving.add(host)
+        if self.run.reboots:
+            del self.mesh._lingering[host]
+            self.has_given_up = True
+            for values in self.valid_until.values():
+                values[None] = NEVER
+        self.waiting[host] = self.simulator.now, self.simulator.now
         seat = self.launch(number, self.run.workers)
         self.mesh.begin(seat.index, self.visit)
         self.mesh.begin(seat.index, self.change)
 
     def run_job(self, number: int) -> None:
-        self.await_exit(*self.mesh.places)
+        self.await_exit(*self.mesh.places.keys() - self.serving)
         self.job_host = host = f"host-{number}"
         self.mesh.lazy_hosts.add(host)
         seat = self.launch(number, 1)
         self.advance(self.run.job_seconds)
         if not self.run.job_seconds:
+            began = self.simulator.now
             self.job_keys = self.mesh.do(seat.index, self.change)
+            is_late = self.simulator.now > began + OWNER_TIMEOUT + MAX_WAIT
+            if is_late and self.serving and self.kept.keys() <= {host}:
+                self.fail(seat, began, "a job's wait although all were back")
         self.mesh.stop_worker(seat)
         self.await_exit(host)
         self.mesh.lazy_hosts.clear()

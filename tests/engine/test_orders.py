@@ -33,6 +33,13 @@ DEPLOYS = {
         "aAbcBC", (0, 3.5, 0.04, 6, 0.5, 1.7), 1, True, 2, 0, 312
     ),
     "a start while the others stop": Run("abcABC", (0, 0.3, 0, 0.5, 6, 6), 1, True),
+    "workers time out while they wait": Run(
+        "abA", (0, 0.3, 6), worker_timeout=10.0, aborts=True
+    ),
+    "workers are killed after a reboot": Run(
+        "abA", (0, 0.3, 6), worker_timeout=4.0, reboots=True
+    ),
+    "a job on the host that is awaited": Run("abA1B", (0, 6, 1, 0.5, 3.5)),
 }
 
 
@@ -135,6 +142,23 @@ def test_a_job_after_a_crash_of_all_hosts_leaves_the_wait_whole(world):
     found = read_at_start(mesh, "host-0")
 
     assert found == read_at_start(mesh, "host-1") != [{}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_recycled", [False, True])
+def test_a_server_waits_only_once_for_a_silent_seed(world, is_recycled):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    mesh.simulator.pause(1, 600.0)
+    mesh.simulator.advance(30.0)
+    mesh.stop_host("host-0", is_server_running=is_recycled)
+    seat = mesh.simulator.restart(0, seeds=())
+    seeds = [mesh.simulator.seats[1].address]
+    mesh._apply(seat, seat.machine.update_seeds(seeds, mesh._now(seat)))
+
+    mesh.simulator.advance(3.0)
+
+    assert is_recycled == bool(mesh.held("host-0"))
 
 
 WAITING = Standing(0, 0, True, True, False, 0, 0, 0)

@@ -302,6 +302,8 @@ class World:
                 shared = self.places[me.host].store.shared
                 succeed_emptied(shared, old.store.shared, self.simulator.now + ahead)
         place = self.places[me.host]
+        if is_first and old is not None and not old.store.shared.is_opened:
+            place.store.shared.resumed_at_ms = old.store.shared.resumed_at_ms
         host_id = place.store.shared.host
         if me.host == self.hidden:
             me = me._replace(address="sim://nowhere/control")
@@ -420,12 +422,17 @@ class World:
         """Return a node that runs on a host."""
         return next(s.index for s in self.simulator.running() if s.host == host)
 
-    def stop_host(self, host: str, *, silent: bool = False) -> None:
+    def stop_host(
+        self, host: str, *, silent: bool = False, is_server_running: bool = False
+    ) -> None:
         """Kill all nodes of a host. Its store lingers until `add_worker`."""
-        for seat in self.simulator.running():
-            if seat.host == host:
-                self.simulator.crash(seat.index, silent=silent)
-        self._lingering[host] = self.places.pop(host)
+        killed = [seat for seat in self.simulator.running() if seat.host == host]
+        for seat in killed:
+            self.simulator.crash(seat.index, silent=silent)
+        self._lingering[host] = place = self.places.pop(host)
+        # This follows `forget_wait`, which reads the processes of a real store.
+        if not is_server_running and not (killed and place.store.shared.is_restarting):
+            place.store.shared.resumed_at_ms = 0
 
     def restart_empty(self, host: str) -> list[Seat]:
         """Start a host at its old addresses without its store, as Docker does."""

@@ -6,9 +6,11 @@ nothing, and confirms no write, until one of these is true:
 - It has met another host, and the other seeds have refused or had time to answer.
 - Its seeds are resolved, and each is this host, or a port of this machine that refuses
   connections. A refusal from elsewhere may come from a proxy that is still starting.
-- Its seeds all refuse, and its store was serving alone when its last process ended.
+- Its store was serving alone when its last process ended, and either its seeds all
+  refuse, or that process was a worker of the same server.
 - `BOOTSTRAP_TIMEOUT` has passed. It then starts a cluster, and merges with any other
-  that it finds later.
+  that it finds later. That time counts from the start of the server's first worker,
+  because a server may kill each worker whose request waits that long.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class Joining:
         is_refused: whether the node waits only for seeds that refuse connections. Any
             thread may read it.
         had_all_keys: whether it restarts as the last host, with every partition.
+        began_at: when the application began to look for the other hosts.
     """
 
     def __init__(
@@ -61,6 +64,12 @@ class Joining:
         was_last = self.is_restarting and stopped_at > 0 and missed_none
         dormant = manager.recovery.ledger.find_dormant() if was_last else b"\0"
         self.had_all_keys: Final = 0 not in dormant
+        resumed_at_ms = self._shared.resumed_at_ms
+        is_resumed = resumed_at_ms >= max(self._shared.is_restarting, 1)
+        goes_on = is_resumed and self._shared.is_waiting
+        self.began_at: Final = resumed_at_ms / 1000 if goes_on else context.started_at
+        # The store keeps the time of a finished wait only while its server runs.
+        self._was_alone = self.had_all_keys and bool(resumed_at_ms) and not is_resumed
         self._peers = peers
         self._router = router
         self._is_first = is_first
@@ -158,9 +167,11 @@ class Joining:
         self.is_refused = self._resolved and silent <= self._refused
         if context.config.seeds and self.is_refused and self._met_at != NEVER:
             return True
-        if not context.config.seeds or (
+        is_over = context.count_waited(self.began_at) >= BOOTSTRAP_TIMEOUT
+        is_alone = self._was_alone or (
             self.is_refused
             and (self.had_all_keys or all(map(self._is_on_this_machine, silent)))
-        ):
+        )
+        if is_over or is_alone or not context.config.seeds:
             return age >= timeout
-        return context.count_waited(self._met_at) >= timeout or age >= BOOTSTRAP_TIMEOUT
+        return context.count_waited(self._met_at) >= timeout

@@ -68,16 +68,14 @@ class Holders:
         self._cluster = cluster
         self._shared = shared = manager.store.shared
         self._outbox = manager.outbox
-        self._rank, self._is_abandoned = rank, False
-        # After a recycled or crashed worker, the next one goes on with the same wait.
-        if rank >= shared.rank and shared.resumed_at_ms < shared.is_restarting:
+        self._rank = rank
+        # After a recycled or killed worker, the next one goes on with the same wait.
+        if rank >= shared.rank and shared.resumed_at_ms < max(shared.is_restarting, 1):
             shared.resumed_at_ms = max(int(1000 * context.now), shared.is_restarting)
 
     def are_awaited(self, standings: Mapping[int, Standing]) -> bool:
         """Apply `must_wait`."""
         shared, now = self._shared, self._context.now
-        if self._is_abandoned and not any(s.serves for s in standings.values()):
-            return True
         is_resumed = shared.resumed_at_ms >= shared.is_restarting
         holders = self._list_recent() | (self._list_marked() if is_resumed else set())
         is_emptied = shared.emptied_at_ms and is_resumed
@@ -87,10 +85,6 @@ class Holders:
             now - shared.emptied_at_ms / 1000 if is_emptied else None,
             now - max(shared.resumed_at_ms, shared.is_restarting) / 1000,
         )
-
-    def abandon_wait(self) -> None:
-        """Leave a whole new wait to the next start, because the application stops."""
-        self._shared.resumed_at_ms, self._is_abandoned = 0, True
 
     def end_wait(self, standings: Mapping[int, Standing]) -> None:
         """Keep what is missing on record, until the application serves without it."""

@@ -167,7 +167,7 @@ class RestartCheck:
                 misses_host=self._outbox.find_latest_loss() > stopped_at,
             )
             limit = BOOTSTRAP_TIMEOUT
-        is_early = context.count_waited(context.started_at) < limit
+        is_early = context.count_waited(self._cluster.joining.began_at) < limit
         if (verdict is Verdict.WAIT and is_early) or (
             verdict is Verdict.KEEP and self.holders.are_awaited(standings or {})
         ):

@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from meshcache.clock import NEVER, version_at
 from meshcache.hashing import PARTITIONS, key_hash
+from meshcache.model import ProcessKind, rank_process
 from meshcache.store.changes import Clock
 from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, COPY, LEAVING_BIT, SharedHeader
@@ -57,6 +58,18 @@ def succeed_emptied(new: Shared, old: Shared, now: float) -> None:
     """
     new.rank, new.emptied_at_ms = old.rank, old.running_at_ms
     new.is_restarting = max(int(1000 * now), 2)
+
+
+def forget_wait(shared: Shared) -> None:
+    """Let the next start of an unused store, whose server has gone, wait afresh.
+
+    Scripts, and servers that are killed in a restart, add up their waits instead,
+    because none of them may ever run for long enough.
+    """
+    is_of_server = shared.rank == rank_process(ProcessKind.SERVING, is_in_server=True)
+    was_killed = any(shared.processes[::4])
+    if not shared.is_restarting or (is_of_server and not was_killed):
+        shared.resumed_at_ms = 0
 
 
 def is_blank(shared: Shared) -> bool:
