@@ -480,6 +480,8 @@ def run_write(
     try:
         if runtime is not None:
             result = WritePipeline(region, runtime, verb, (item,)).run_now(hashed)
+        if result is None:
+            (result,) = run(runtime, write(region, runtime, verb, [item]))
     except BaseException:
         # After an interrupt between two stages, nobody else would tell the backup.
         if runtime is not None and runtime.has_backups and not runtime.closed:
@@ -487,8 +489,6 @@ def run_write(
             owner = runtime.me.store if runtime.store.holds(hashed) else store_of(route)
             leave_to_stream(runtime, [ExecutedWrite(item.key, hashed, owner, None)])
         raise
-    if result is None:
-        (result,) = run(runtime, write(region, runtime, verb, [item]))
     if type(result) is WriteResult and result.status <= Status.HIT:
         return result
     return resolve_result(region, verb, item, result)
