@@ -234,8 +234,9 @@ class _Queue:
             if _has_greenlets():
                 _get_original("start_new_thread")(self._run, ())
             else:
+                run = Context().run  # It must not inherit this caller's variables.
                 threading.Thread(
-                    target=self._run, name="meshcache-logs", daemon=True
+                    None, run, "meshcache-logs", (self._run,), daemon=True
                 ).start()
         except RuntimeError:  # The interpreter is exiting, or has too many threads.
             self._starts_by = -NEVER

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import Context
 from operator import attrgetter
 from queue import SimpleQueue
 from types import ModuleType
@@ -75,9 +76,17 @@ def wait_for_socket(fd: int, seconds: float, *, is_sending: bool = False) -> boo
     return bool(poller.poll(1000 * seconds))
 
 
+def create_thread(name: str | None, run: Callable[[], object]) -> threading.Thread:
+    """Return a daemon thread that sees none of this caller's context variables.
+
+    On free-threaded Python it would inherit them, although it serves all callers.
+    """
+    return threading.Thread(None, Context().run, name, (run,), daemon=True)
+
+
 def start_greenlet(run: Callable[[], object]) -> None:
     """Run *run* in a greenlet if gevent has patched threads, otherwise in a thread."""
-    threading.Thread(target=run, daemon=True).start()
+    create_thread(None, run).start()
 
 
 def start_thread(name: str, run: Callable[[], object]) -> Callable[[float], bool]:
@@ -86,7 +95,7 @@ def start_thread(name: str, run: Callable[[], object]) -> Callable[[float], bool
     The thread is a daemon: a node must never keep an application from exiting.
     """
     if not is_patched("threading"):
-        thread = threading.Thread(target=run, name=f"{STACK_NAME}-{name}", daemon=True)
+        thread = create_thread(f"{STACK_NAME}-{name}", run)
         thread.start()
         return lambda timeout: _join_thread(thread, timeout)
     ended = allocate_lock()

@@ -33,7 +33,9 @@ class _State:
 
 
 _state: Final = _State()
-_is_bypassed: Final[ContextVar[bool]] = ContextVar("meshcache_bypass", default=False)
+_open_blocks: Final[set[object]] = set()
+_blocks: Final = ContextVar[tuple[object, ...]]("meshcache_bypass", default=())
+"""The blocks around the caller. A task or thread can inherit them, and outlive them."""
 
 
 @contextmanager
@@ -45,24 +47,27 @@ def bypass() -> Iterator[None]:
 
     Reads miss, and loaders run without storing their results. Writes and invalidations
     still apply. Other threads and tasks keep using the caches, slightly more slowly.
+    Those that inherit the block's context variables bypass them until the block ends.
     """
     with _state.lock:
         _state.depth += 1
         all_bound = list(_state.bound)
     for bound in all_bound:
         bound.rebind(None)
-    token = _is_bypassed.set(True)
+    _open_blocks.add(block := object())
+    token = _blocks.set((*_blocks.get(), block))
     try:
         yield
     finally:
-        _is_bypassed.reset(token)
+        _open_blocks.discard(block)
+        _blocks.reset(token)
         with _state.lock:
             _state.depth -= 1
 
 
 def is_bypassed() -> bool:
     """Whether the caches are off for the caller."""
-    return _is_bypassed.get()
+    return not _open_blocks.isdisjoint(_blocks.get())
 
 
 def must_unbind(bound: Attached) -> bool:

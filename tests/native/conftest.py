@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import sysconfig
 import tracemalloc
 from collections.abc import Callable
 from struct import pack
@@ -15,6 +16,11 @@ from meshcache import native
 
 LEAK_ROUNDS = 1000
 _HOLDERS = (list, tuple, dict, set, frozenset)
+
+needs_gil = pytest.mark.skipif(
+    bool(sysconfig.get_config_var("Py_GIL_DISABLED")),
+    reason="without the GIL, this fast path is not compiled",
+)
 
 
 @pytest.fixture(scope="session")

@@ -23,6 +23,7 @@ from meshcache.codec.diagnostics import UnsupportedValue
 from meshcache.codec.extensions import Extensions
 from meshcache.codec.msgpacked import MsgpackCodec, Support
 from meshcache.errors import SerializationError
+from tests.native.conftest import needs_gil
 
 MSGPACK = MsgpackCodec()
 KNOWN = Extensions(None)
@@ -213,6 +214,7 @@ def test_last_duplicate_key_wins(alone):
     assert {1: 2} == alone(b"\x82\x01\x01\x01\x02")
 
 
+@needs_gil
 def test_repeated_dict_keys_share_one_string(alone):
     data = MSGPACK.encode([{"some_name": 1}, {"some_name": 2}])
     one, other = alone(data)

@@ -21,6 +21,7 @@ import meshcache
 from meshcache.codec import keys as module
 from meshcache.codec.keys import MAX_KEY_BYTES, MAX_KEY_DEPTH, decode_key
 from meshcache.hashing import key_hash
+from tests.native.conftest import needs_gil
 
 PREFIX = b"users\0"
 EDGES = [0, 1, 2**31, 2**32, 2**60, 2**62, 2**63, 2**64, 2**70, 16**15, 16**16]
@@ -142,12 +143,14 @@ def agree(pure, encode, pure_full, full, alone):
 # --- supported keys ------------------------------------------------------------------
 
 
+@needs_gil
 def test_integers_of_64_bits_are_encoded_as_in_python(agree):
     for number in INTS:
         assert agree(number) is not (-(2**63) <= number < 2**63)
         assert agree((number, [number])) is not (-(2**63) <= number < 2**63)
 
 
+@needs_gil
 @pytest.mark.slow
 @given(KEYS, st.binary(max_size=20))
 @example(True, PREFIX)
@@ -164,6 +167,7 @@ def test_a_float_keeps_its_bits(alone, bits):
     assert b"f" + pack(">Q", bits) == alone(number)
 
 
+@needs_gil
 def test_elements_are_prefixed_with_their_length(agree):
     for make in [bytes, lambda n: "x" * n, lambda n: (1,) * n]:
         for size in [0, 1, 252, 253, 254, 255, 256, 509, 510, 511, 512]:
@@ -179,7 +183,7 @@ def test_keys_and_prefixes_of_any_size_are_joined(agree):
             agree(("x" * size, 1), b"p" * before)
 
 
-@pytest.mark.parametrize("kind", [tuple, list])
+@pytest.mark.parametrize("kind", [tuple, pytest.param(list, marks=needs_gil)])
 def test_nested_keys_are_encoded_up_to_the_depth_limit(agree, kind):
     key = kind()
     for depth in range(1, 3 * MAX_KEY_DEPTH):
@@ -188,6 +192,7 @@ def test_nested_keys_are_encoded_up_to_the_depth_limit(agree, kind):
         key = kind([key])
 
 
+@needs_gil
 def test_sibling_containers_do_not_count_as_depth(agree):
     assert not agree(tuple([()] * 500 + [[[]]] * 500))
 
@@ -200,6 +205,7 @@ def test_long_elements_are_encoded_at_every_depth(agree):
     assert not agree(key)
 
 
+@needs_gil
 def test_encoded_keys_can_be_decoded(alone):
     key = (1, "a", [b"x" * 300, None, (True, -5)], "é")
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 import pytest
 
@@ -60,13 +61,28 @@ def test_writes_and_invalidations_still_apply(users):
 
 def test_other_threads_keep_using_the_cache(users):
     users.set("k", "stored")
-    seen = []
-    with meshcache.bypass():
-        other = threading.Thread(target=lambda: seen.append(users.get("k")))
-        other.start()
-        other.join()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()  # A thread that starts in the block may inherit it.
+        with meshcache.bypass():
+            assert "stored" == pool.submit(users.get, "k").result()
 
-    assert ["stored"] == seen
+
+def test_a_thread_that_starts_in_the_block_uses_the_cache_afterwards(users):
+    users.set("k", "stored")
+    with ThreadPoolExecutor(1) as pool:
+        with meshcache.bypass():
+            pool.submit(int).result()
+
+        assert "stored" == pool.submit(users.get, "k").result()
+
+
+def test_an_inherited_bypass_ends_with_its_block(users):
+    users.set("k", "stored")
+    with meshcache.bypass():
+        inherited = copy_context()
+        assert None is inherited.run(users.get, "k")
+
+    assert "stored" == inherited.run(users.get, "k")
 
 
 def test_other_tasks_keep_using_the_cache(users):

@@ -17,6 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any, Final, final
@@ -37,7 +38,7 @@ from meshcache.integrations.migration.stages import MESH, Stage, State, describe
 from meshcache.logs import Logger
 from meshcache.operations.region import Region
 from meshcache.runtime.runtime import Runtime
-from meshcache.threads import CooperativeLock
+from meshcache.threads import CooperativeLock, create_thread
 
 REPORT_INTERVAL: Final = 2.0
 JOB_INTERVAL: Final = 0.25
@@ -91,8 +92,8 @@ class Monitor:
             _running.add(self)
             MIGRATIONS[self.name] = self.list_points
             for name, run in ("jobs", self._run_jobs), ("stage", self._run_reports):
-                thread = threading.Thread(
-                    None, run, f"meshcache-{name}", [self._stopping], daemon=True
+                thread = create_thread(
+                    f"meshcache-{name}", partial(run, self._stopping)
                 )
                 with suppress(RuntimeError):  # The interpreter is shutting down.
                     thread.start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from dataclasses import dataclass
 from subprocess import CalledProcessError
 
@@ -78,7 +79,8 @@ def test_a_waiter_gets_no_private_or_invalidated_result(spot, until, reason):
         else:
             meshcache.tag("row")
             cache.invalidate_tags("row")
-        waiters.append(pool.submit(spot.far().get_or_load, key, lambda: "right"))
+        call = spot.far().get_or_load, key, lambda: "right"
+        waiters.append(pool.submit(Context().run, *call))  # It is no part of this load.
         until(lambda: spot.waiting() == 1)
         return "wrong"
 
