@@ -11,6 +11,8 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
 from time import monotonic
 from typing import Any, NamedTuple
@@ -20,6 +22,8 @@ import pytest
 from hypothesis import settings
 
 import meshcache
+from meshcache.lifecycle.default import STANDALONE
+from meshcache.lifecycle.local import LocalRunner
 from meshcache.logs import flush_logs
 from meshcache.threads import STACK_NAME
 from tests.selection import has_only_slow_tests, mark_release_tests
@@ -75,7 +79,8 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-_standing: set[threading.Thread] = set()
+_standing: list[set[threading.Thread]] = []
+"""For each cluster that outlives its tests, the threads that it has started with."""
 
 
 def _our_threads() -> set[threading.Thread]:
@@ -85,9 +90,9 @@ def _our_threads() -> set[threading.Thread]:
 @contextmanager
 def _standing_nodes() -> Iterator[None]:
     """Let the nodes that were started before the body live on after a test."""
-    _standing.update(_our_threads())
+    _standing.append(threads := _our_threads())
     yield
-    _standing.clear()
+    _standing.remove(threads)
 
 
 @pytest.fixture(autouse=True)
@@ -99,7 +104,7 @@ def _no_thread_is_left() -> Iterator[None]:
     """
     before = _our_threads()
     yield
-    left = _our_threads() - before - _standing
+    left = _our_threads().difference(before, *_standing)
     if _standing:
         late = f"{STACK_NAME}-loader", f"{STACK_NAME}-requests"
         left = {t for t in left if not t.name.startswith(late)}
@@ -215,21 +220,37 @@ def pair(make_standing) -> tuple[meshcache.Node, meshcache.Node]:
 
 
 @pytest.fixture(scope="module")
-def solo(make_standing) -> meshcache.Node:
-    """One node for a whole module."""
+def solo() -> Iterator[meshcache.Node]:
+    """One node for a whole module, with the real engine and store.
+
+    It has no sockets, files or timers, so no background work races with a test.
+    """
+    node = meshcache.Node(cluster=new_cluster(), **STANDALONE)
+    node.make_runtime = partial(LocalRunner, timers=False)
+    with node, _standing_nodes():
+        yield node
+
+
+@pytest.fixture(scope="module")
+def full_solo(make_standing) -> meshcache.Node:
+    """One node for a whole module, with the sockets, files and threads of a worker."""
     return make_standing({})[0]
 
 
-_PORTS = random.sample(range(20_000, 30_000), 2000)
+# A port stays unbound until its server has started, or while that restarts. Another
+# worker of pytest could take it meanwhile, so each has ports of its own.
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_OWN_PORTS = range(20_000, 30_000)[_WORKER % 8 :: 8]
+_PORTS = cycle(random.sample(_OWN_PORTS, len(_OWN_PORTS)))
 
 
 def find_free_port() -> int:
     """Return a free port of loopback, below those that the system gives to sockets."""
-    while True:
-        port = _PORTS.pop()
+    for port in islice(_PORTS, len(_OWN_PORTS)):
         with socket.socket() as listener, suppress(OSError):
             listener.bind(("127.0.0.1", port))
             return port
+    raise OSError("all ports of this worker are in use")
 
 
 @pytest.fixture(scope="session")

@@ -66,9 +66,9 @@ def test_help_names_every_command(meshcache):
         assert f"\n  {command} " in result.output
 
 
-def test_metrics_explains_every_number_of_a_running_node(meshcache, solo):
+def test_metrics_explains_every_number_of_a_running_node(meshcache, full_solo):
     lines = meshcache("metrics").output.splitlines()
-    stats = solo.stats()
+    stats = full_solo.stats()
     del stats["caches"], stats["calls"]  # Their keys are names and buckets.
     numbers = {name for name, value in stats.items() if type(value) is int} | {
         f"{name}.{key}"
@@ -350,6 +350,19 @@ def test_a_missing_key_gets_advice_in_the_users_terms(meshcache, running, line, 
     running.cache("sessions").set(":1:token", 3)
 
     assert advice in meshcache(*line.split()).stderr
+
+
+@pytest.mark.slow
+def test_doctor_names_a_wrong_seed_instead_of_asking_to_start(meshcache, free_port):
+    seed = f"--seed=127.0.0.1:{free_port()}"
+
+    alone = meshcache("doctor", "--json", "--timeout", "100ms")
+    seeded = meshcache("doctor", "--json", "--timeout", "100ms", seed)
+
+    assert [["cluster"], ["control port"]] == [
+        [problem["check"] for problem in json.loads(result.stdout)["problems"]]
+        for result in (alone, seeded)
+    ]
 
 
 @pytest.mark.slow

@@ -64,10 +64,10 @@ def test_the_page_shows_the_members_in_the_system_theme(open_page, pair, scheme)
     assert scheme == page.evaluate("document.documentElement.dataset.theme")
 
 
-def test_the_page_shows_no_status_before_the_first_poll(browser, solo, serve):
+def test_the_page_shows_no_status_before_the_first_poll(browser, full_solo, serve):
     page = browser.new_page()
     page.add_init_script(RECORD_STATUS_LINES)
-    with serve(solo) as url:
+    with serve(full_solo) as url:
         page.goto(url)
         page.wait_for_selector("#members tr")
         said = page.evaluate("[...window.said].filter(Boolean)")

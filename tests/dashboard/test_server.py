@@ -60,8 +60,8 @@ def test_the_data_has_every_member_and_its_rates(pair, name, serve, until):
 
 
 @pytest.mark.slow
-def test_an_address_in_use_is_an_error_with_a_remedy(serve, solo):
-    with serve(solo) as url:
+def test_an_address_in_use_is_an_error_with_a_remedy(serve, full_solo):
+    with serve(full_solo) as url:
         taken = parse(url.removeprefix("http://").rstrip("/"))
         with pytest.raises(ConfigError, match="choose another address with --bind"):
             Server(taken._replace(host="127.0.0.1"), None)

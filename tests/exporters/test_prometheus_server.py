@@ -32,11 +32,11 @@ HERE = Path(__file__).parent
 RULES = HERE.parents[1] / "demos" / "prometheus" / "alerts.yml"
 
 
-def test_alerts_fire_and_use_exported_metrics(solo):
+def test_alerts_fire_and_use_exported_metrics(full_solo):
     from meshcache.exporters.prometheus import MeshCacheCollector
 
-    solo.cache("c").get(1)
-    families = MeshCacheCollector(lambda: solo).collect()
+    full_solo.cache("c").get(1)
+    families = MeshCacheCollector(lambda: full_solo).collect()
     exported = {sample.name for family in families for sample in family.samples}
 
     assert set(re.findall(r"meshcache_\w+", RULES.read_text())) <= exported

@@ -40,43 +40,45 @@ def test_a_memoized_call_is_listed_read_explained_and_deleted(pair):
     assert (2, False) == (function.peek(1), bool(function.peek(2)))
 
 
-def test_a_function_can_be_named_as_the_caches_command_prints_it(solo):
-    cache = solo.cache("calls")
+def test_a_function_can_be_named_as_the_caches_command_prints_it(full_solo):
+    cache = full_solo.cache("calls")
     first, second = (
         cache.memoize(name="shop:Prices.load", version=n)(double) for n in (1, 2)
     )
     first(1), first(2)
     name = "calls|shop:Prices.load"
-    assert name in json.loads(invoke(solo, "caches", "--json"))
+    assert name in json.loads(invoke(full_solo, "caches", "--json"))
 
-    assert "2\n" == invoke(solo, "get", "--literal", name, "(1,)")
-    assert json.loads(invoke(solo, "explain", "--json", "--literal", name, "(1,)"))[
-        "bytes"
-    ]
-    invoke(solo, "delete", "--literal", name, "(1,)")
+    assert "2\n" == invoke(full_solo, "get", "--literal", name, "(1,)")
+    assert json.loads(
+        invoke(full_solo, "explain", "--json", "--literal", name, "(1,)")
+    )["bytes"]
+    invoke(full_solo, "delete", "--literal", name, "(1,)")
     assert not first.peek(1)
 
     second(2)
-    assert f"'{name}|2'" in invoke(solo, "delete", "--literal", name, "(2,)", code=1)
-    invoke(solo, "clear", "--function", "oad", code=1)
+    assert f"'{name}|2'" in invoke(
+        full_solo, "delete", "--literal", name, "(2,)", code=1
+    )
+    invoke(full_solo, "clear", "--function", "oad", code=1)
     assert (4, 4) == (first.peek(2), second.peek(2))
-    invoke(solo, "clear", "--function", "load")
+    invoke(full_solo, "clear", "--function", "load")
     assert not first.peek(2)
     assert not second.peek(2)
 
 
-def test_a_pattern_matches_text_keys_without_their_quotes(solo):
-    solo.cache("c").set_many(dict.fromkeys(["user:1", "order:1", ("user:", 1)], 1))
+def test_a_pattern_matches_text_keys_without_their_quotes(full_solo):
+    full_solo.cache("c").set_many(dict.fromkeys(["user:1", "order:1", ("user:", 1)], 1))
 
     for pattern in ("user:*", "'user:*"):
-        assert "c\t'user:1'\n" == invoke(solo, "keys", "c", "--match", pattern)
+        assert "c\t'user:1'\n" == invoke(full_solo, "keys", "c", "--match", pattern)
 
 
-def test_a_mistyped_name_is_not_listed_as_a_cache(solo):
-    solo.cache("users").set(1, 1)
-    assert "did you mean 'users'" in invoke(solo, "clear", "usres", code=1)
+def test_a_mistyped_name_is_not_listed_as_a_cache(full_solo):
+    full_solo.cache("users").set(1, 1)
+    assert "did you mean 'users'" in invoke(full_solo, "clear", "usres", code=1)
 
-    listed = json.loads(invoke(solo, "caches", "--json"))
+    listed = json.loads(invoke(full_solo, "caches", "--json"))
     assert ("users" in listed, "usres" in listed) == (True, False)
 
 
@@ -96,16 +98,16 @@ def test_clear_removes_exactly_what_is_named(pair):
     invoke(node, "clear", "--function", "misspelled", code=1)
 
 
-def test_text_is_printed_literally_and_pickles_are_not_loaded(solo):
+def test_text_is_printed_literally_and_pickles_are_not_loaded(full_solo):
     name, text = "[/b]:smile:", "[red]:smile:\x1b]0;x\x07\r"
-    solo.cache(name).set(text, text)
-    solo.cache("pickles", codec="pickle").set("k", {"tea"})
+    full_solo.cache(name).set(text, text)
+    full_solo.cache("pickles", codec="pickle").set("k", {"tea"})
     shown = repr(text)[1:-1]
 
-    assert f"{shown}\n" == invoke(solo, "get", name, text)
-    assert f"{name}\t'{shown}'\n" == invoke(solo, "keys", name)
-    assert {name, f"'{shown}'"} <= set(invoke(solo, "explain", name, text).split())
-    assert invoke(solo, "get", "pickles", "k").startswith("b'")
+    assert f"{shown}\n" == invoke(full_solo, "get", name, text)
+    assert f"{name}\t'{shown}'\n" == invoke(full_solo, "keys", name)
+    assert {name, f"'{shown}'"} <= set(invoke(full_solo, "explain", name, text).split())
+    assert invoke(full_solo, "get", "pickles", "k").startswith("b'")
 
 
 def test_a_lingering_store_is_repaired_and_keeps_its_other_entries(cluster, tmp_path):

@@ -98,10 +98,10 @@ class Site:
 
 
 @pytest.fixture
-def site(server, solo, raw, name, monkeypatch):
+def site(server, full_solo, raw, name, monkeypatch):
     monkeypatch.setitem(vars(settings), "_wrapped", UserSettingsHolder(global_settings))
     settings.SESSION_CACHE_ALIAS = "default"
-    yield Site(server.url, solo, name, monkeypatch)
+    yield Site(server.url, full_solo, name, monkeypatch)
     for cached in ("CACHES", "SESSION_CACHE_ALIAS"):
         vars(settings).pop(cached, None)
 
@@ -583,7 +583,7 @@ def test_a_stalled_writer_does_not_undo_a_later_logout(site, monkeypatch, until)
 # --- The shadow ------------------------------------------------------------------
 
 
-def test_the_report_and_the_metrics_compare_both_caches(site, solo, name, until):
+def test_the_report_and_the_metrics_compare_both_caches(site, full_solo, name, until):
     site.open("redis").set("warm", 1)
     cache = site.deploy("shadow")
     cache.set("a", 1)
@@ -594,7 +594,7 @@ def test_the_report_and_the_metrics_compare_both_caches(site, solo, name, until)
     assert re.search(r"read p99 [\d.]+ ms [\d.]+ ms.*is safe", manage("report"))
     assert site.open("mesh-first").keys("*") == []
     for per_process in (False, True):
-        collector = MeshCacheCollector(lambda: solo, per_process=per_process)
+        collector = MeshCacheCollector(lambda: full_solo, per_process=per_process)
         samples = {
             (sample.name.removeprefix("meshcache_"), *sample.labels.values()): sample[2]
             for family in collector.collect()

@@ -28,13 +28,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Call to depre
 
 
 @pytest.fixture
-def describe(server, solo, raw, name):
+def describe(server, full_solo, raw, name):
     def make(stage, database=0):
         url = f"{server.url}/{database}"
         redis = {"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": url}
         mesh = {
             "CACHE_TYPE": "meshcache.integrations.cachelib.MeshCache",
-            "CACHE_OPTIONS": {"node": solo, "name": name},
+            "CACHE_OPTIONS": {"node": full_solo, "name": name},
         }
         both = mesh | {
             "CACHE_TYPE": "meshcache.integrations.flask.MigratingCache",

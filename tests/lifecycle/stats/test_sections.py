@@ -17,8 +17,8 @@ def test_the_reference_page_matches_the_declarations():
     )
 
 
-def test_every_metric_of_a_running_node_is_declared(solo):
-    stats = solo.stats()
+def test_every_metric_of_a_running_node_is_declared(full_solo):
+    stats = full_solo.stats()
     declared = {
         name: {metric.name for metric in section.metrics()}
         for name, section in SECTIONS.items()

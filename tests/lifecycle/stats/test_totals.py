@@ -20,10 +20,10 @@ def node(make_node):
     return make_node(linger=600)
 
 
-def test_each_function_has_its_own_figures(solo, name, monkeypatch):
+def test_each_function_has_its_own_figures(full_solo, name, monkeypatch):
     clock = counters.monotonic
     monkeypatch.setattr(counters, "monotonic", lambda: clock() + 1000)
-    cache = solo.cache(name)
+    cache = full_solo.cache(name)
     useful = cache.memoize(name="useful")(lambda n: 1 / n)
     useless = cache.memoize_many(name="useless", version=2)(
         lambda keys: dict.fromkeys(keys, 1)
@@ -34,7 +34,7 @@ def test_each_function_has_its_own_figures(solo, name, monkeypatch):
     useless([1, 2, 3, 4]), useless([4])
     cache.get("absent")
 
-    figures = solo.stats()["caches"]
+    figures = full_solo.stats()["caches"]
     keys = "near_hits", "misses", "loads", "errors", "entries"
     keys += "load_seconds", "saved_seconds"
     for suffix, expected in {
@@ -45,7 +45,7 @@ def test_each_function_has_its_own_figures(solo, name, monkeypatch):
         assert pytest.approx(expected, 0.01) == [
             figures[name + suffix][k] for k in keys
         ]
-    assert figures == solo.host_stats()["caches"]
+    assert figures == full_solo.host_stats()["caches"]
 
 
 def test_a_process_without_loads_estimates_by_those_of_its_host():
@@ -54,10 +54,12 @@ def test_a_process_without_loads_estimates_by_those_of_its_host():
     assert 5 == compute_figures({"c": {"host": 10}}, host)["c"]["saved_seconds"]
 
 
-def test_a_long_name_has_one_row(solo):
-    solo.cache("€" * 100).get_or_load(1, int)
+def test_a_long_name_has_one_row(full_solo):
+    full_solo.cache("€" * 100).get_or_load(1, int)
 
-    (row,) = [row for name, row in solo.host_stats()["caches"].items() if "€" in name]
+    (row,) = [
+        row for name, row in full_solo.host_stats()["caches"].items() if "€" in name
+    ]
     assert (1, 1) == (row["loads"], row["entries"])
 
 
