@@ -15,6 +15,9 @@ Record with the `dev` extra installed. Each line has an item, a colon and its tr
     (a,b)        the fields of a named tuple
 
 A later release may add items and traits, widen bounds and require less.
+
+A record freezes its names. So it has only those that the reference lists as stable,
+with their members, and those that an earlier record already has.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ from meshcache.config import PRESETS
 
 Surface = dict[str, list[str]]
 
+RECORDS = sorted(Path(__file__).with_name("surfaces").glob("*.txt"))
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 MODULES = ["", ".testing", ".testing.plugin", ".dashboard.asgi"]
 PACKAGES = ["integrations", "exporters"]
 PUBLIC_MEMBER = re.compile(
@@ -112,7 +117,7 @@ def describe_module(name) -> Surface:
     except ModuleNotFoundError as error:
         return {} if error.name.startswith("meshcache") else {name: [NOT_INSTALLED]}
     surface = {}
-    for export in module.__all__:
+    for export in getattr(module, "__all__", ()):
         thing, path = getattr(module, export), f"{name}.{export}"
         thing = get_origin(thing) if is_ours(get_origin(thing)) else thing
         if inspect.isclass(thing):
@@ -187,6 +192,45 @@ def read_surface(path: Path) -> Surface:
     return {item: traits.split() for item, _, traits in rows}
 
 
+def list_released() -> set[str]:
+    return {item for record in RECORDS for item in read_surface(record)}
+
+
+def list_stable_names() -> set[str]:
+    table = (REFERENCE / "api.md").read_text().partition("api: stable-names")[2]
+    rows = (re.findall(r"`([\w.]+)`", line) for line in table.splitlines())
+    return {f"{row[0]}.{name}" for row in rows for name in row[1:]}
+
+
+def select_frozen(surface: Surface) -> Surface:
+    """Leave out the new members of classes that were released, but are not stable."""
+    released, stable = list_released(), list_stable_names()
+    return {
+        item: traits
+        for item, traits in surface.items()
+        if item in released
+        or not item.startswith("meshcache.")
+        or {item, item.rpartition(".")[0]} & stable
+    }
+
+
+def find_unlisted(surface: Surface) -> Iterator[str]:
+    """Yield each new export, or new member of a stable class, that no page lists."""
+    released, stable = list_released(), list_stable_names()
+    pages = [*REFERENCE.glob("api/*.md"), REFERENCE.parent / "internals/simulator.md"]
+    text = "\n".join(page.read_text() for page in pages)
+    # A member has a heading, is a field in a code block, or is named in backticks.
+    members = set(re.findall(r"(?m)(?:^#+ \w+\.|^    (?=\w+:)|`)(\w+)", text))
+    members |= {f"a{member}" for member in members}  # The async twins.
+    for item in surface.keys() - released - stable:
+        parent, _, name = item.rpartition(".")
+        if not item.startswith("meshcache.") or NOT_INSTALLED in surface[item]:
+            continue
+        is_export = parent not in surface
+        if is_export or (parent in stable and name not in members):
+            yield item
+
+
 def is_kept(trait: str, traits: list[str]) -> bool:
     if trait in traits or trait.endswith("!"):
         return True
@@ -215,5 +259,5 @@ def find_breaks(old: Surface, new: Surface) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    for item, traits in sorted(describe_package().items()):
+    for item, traits in sorted(select_frozen(describe_package()).items()):
         print(f"{item}:", *traits)

@@ -7,20 +7,24 @@ from __future__ import annotations
 
 import importlib
 import random
-from pathlib import Path
+import sys
+from types import ModuleType
 
 import pytest
 
 from meshcache import Config, Node
 from meshcache.testing import MemoryNetwork
 from tests.releases.surface import (
+    RECORDS,
     describe_callable,
+    describe_module,
     describe_package,
     find_breaks,
+    find_unlisted,
     read_surface,
+    select_frozen,
 )
 
-RECORDS = sorted(Path(__file__).with_name("surfaces").glob("*.txt"))
 ACCEPTED = {
     "4b2a38f": [
         # 164860c added a ninth field, and a tuple cannot have both lengths.
@@ -44,6 +48,34 @@ def test_the_public_api_of_each_release_is_still_available(record, surface):
     breaks = list(find_breaks(read_surface(record), surface))
 
     assert ACCEPTED.get(record.stem, []) == breaks
+
+
+def test_the_reference_lists_every_new_public_name(surface):
+    assert [] == sorted(find_unlisted(surface)), (
+        "the next release would freeze these names; describe them in the reference, or "
+        "leave them out of __all__, or begin a member's name with an underscore"
+    )
+
+
+def test_a_new_module_is_reported_only_if_it_exports_names(monkeypatch):
+    module = ModuleType("meshcache.integrations.part")
+    module.helper = len
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    assert {} == describe_module(module.__name__)
+
+    module.__all__ = ["helper"]
+
+    unlisted = find_unlisted(describe_module(module.__name__))
+    assert ["meshcache.integrations.part.helper"] == [*unlisted]
+
+
+def test_a_new_member_counts_only_in_a_stable_class(surface):
+    stable = "meshcache.Cache.prepare"
+    internal = "meshcache.integrations.changes.Invalidation.prepare"
+    changed = surface | {stable: [], internal: []}
+
+    assert [stable] == [*find_unlisted(changed)]
+    assert {stable} == select_frozen(changed).keys() & {stable, internal}
 
 
 @pytest.mark.parametrize(
