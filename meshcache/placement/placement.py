@@ -129,7 +129,7 @@ def capacity(nodes: float) -> int:
 
     The limit is 10 % above the share. Beyond 64 nodes it is 1.6 standard deviations of
     an unbounded share instead: a tighter one would move too many partitions at each
-    change. `meshcache bench placement` measures this.
+    change.
     """
     assert 0 < nodes <= NODES_MAX
     tenth = int(11 * PARTITIONS // (10 * nodes))

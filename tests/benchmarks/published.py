@@ -37,6 +37,7 @@ COMMANDS = {
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
     "failing_host": "bench_failing_host.py",
+    "gossip": "bench_gossip.py",
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
     "arguments": "bench_arguments.py",

@@ -1,4 +1,4 @@
-// A member of a hashicorp/memberlist cluster, for bench_detection.py to compare with.
+// A member of a hashicorp/memberlist cluster, for bench_gossip.py to compare with.
 //
 // It runs with the library's defaults for a local network, says on stdout what it
 // hears of other members, one JSON object a line, and ends when stdin does.
@@ -46,15 +46,18 @@ func main() {
 	host := flag.String("host", "127.0.0.1", "the address to listen on")
 	port := flag.Int("port", 0, "the port to listen on")
 	join := flag.String("join", "", "members to join, host:port, separated by commas")
+	key := flag.String("key", "", "the key that encrypts the gossip, of 32 bytes")
 	flag.Parse()
 
 	speaker := &speaker{out: json.NewEncoder(os.Stdout)}
+	speaker.say("start", "")
 	config := memberlist.DefaultLANConfig()
 	config.Name = *name
 	config.BindAddr = *host
 	config.BindPort = *port
 	config.AdvertiseAddr = *host
 	config.AdvertisePort = *port
+	config.SecretKey = []byte(*key)
 	config.Events = speaker
 	config.LogOutput = io.Discard
 
