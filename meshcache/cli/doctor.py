@@ -75,10 +75,11 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
         reports = node.reports() if hosts else {}
         shortfall = measure_shortfall(node.members(), reports)
         withdrawn = _group_withdrawn(node, reports.values())
-        problems = [
-            *_check_nodes(node, groups),
-            *_check_network(node, groups + withdrawn, data_port),
-        ]
+        problems = [*_check_nodes(node, groups)]
+        network = [*_check_network(node, groups + withdrawn, data_port)]
+        if network and not (hosts or describe_other_clusters(node.config)):
+            problems.clear()  # The seeds' problems are why no node was found.
+        problems += network
     if as_json:
         rows = [each._asdict() | {"remedy": REMEDIES[each.check]} for each in problems]
         fits = None if shortfall is None else not shortfall

@@ -79,9 +79,9 @@ def _print_changes(running: Node, stop: Event) -> None:
         nodes = [m for m in running.members() if m.weight or m.node_id in known]
         for member in nodes:
             if known.get(member.node_id) is not member.state:
-                click.echo(
-                    f"node {describe_member(member)} is {member.state.name.lower()}"
-                )
+                verb = "has" if member.state is State.LEFT else "is"
+                state = member.state.name.lower()
+                click.echo(f"node {describe_member(member)} {verb} {state}")
         known = {member.node_id: member.state for member in nodes}
         alive = sum(member.state is State.ALIVE for member in nodes)
         now = f"{'ready' if running.ready else 'not ready'}, nodes alive: {alive}"

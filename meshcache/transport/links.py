@@ -208,7 +208,7 @@ class Links:
             elif event is not monitors.Event.REFUSED or not self._try_next_key(link):
                 link.failed = True
                 if event is monitors.Event.REFUSED:
-                    _count_refusal(link)
+                    _count_refusal(link, has_secret=self._sockets.has_secret)
                 if not link.tunnelled:
                     self.report_lost(link)
 
@@ -254,22 +254,24 @@ class Links:
             socket.close(0)
 
 
-def _count_refusal(link: Link) -> None:
+def _count_refusal(link: Link, *, has_secret: bool) -> None:
     link.refusals += 1
     if link.refusals == _REFUSALS_BEFORE_WARNING and not link.established:
-        start_thread("refusal", partial(_explain_refusal, link))
+        start_thread("refusal", partial(_explain_refusal, link, has_secret=has_secret))
 
 
-def _explain_refusal(link: Link) -> None:
+def _explain_refusal(link: Link, *, has_secret: bool) -> None:
     greets = is_greeted(endpoint := link.endpoint)
     if greets is None or link.established:
         return  # A process was exiting or starting there.
     if greets:
         _log.warning(
-            "%s refused the handshake: it has another secret or cluster name, or a "
-            "release with wire protocol 1; check that all nodes use the same secret "
-            "and cluster name",
+            "%s refused the handshake: it has another secret or cluster name%s; give "
+            "all hosts the same secret and cluster name",
             endpoint,
+            ", or a release with wire protocol 1"
+            if has_secret
+            else ", and MESHCACHE_SECRET is not set here",
         )
     else:
         _log.warning(

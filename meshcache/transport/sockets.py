@@ -68,6 +68,7 @@ class Sockets:
     def __init__(self, config: Config, keyring: Keyring) -> None:
         self._config = config
         self.keyring: Final = keyring
+        self.has_secret: Final = config.secret is not None
         self._curves = {key: Curve(key) for key in keyring.keys if key is not None}
         key = keyring.keys[0]
         self.control: Final = Plane("control", config.control_hwm)

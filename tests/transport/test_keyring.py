@@ -65,6 +65,17 @@ def test_unknown_secret_is_refused(ours, theirs):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("secret", [None, NEW])
+def test_a_refused_node_says_whether_it_has_no_secret(make_node, caplog, until, secret):
+    seed = make_node(secret=OLD, directory=False).me.address
+    make_node(secret=secret, seeds=[seed], directory=False, host_lane=False)
+
+    until(lambda: "refused the handshake" in caplog.text)
+
+    assert (secret is None) == ("MESHCACHE_SECRET is not set here" in caplog.text)
+
+
+@pytest.mark.slow
 def test_store_follows_the_secret_through_restarts(make_node):
     def count_start(settings):
         with make_node(linger=60, **settings) as node:
