@@ -1,3 +1,4 @@
+# Zensical reads this file. Build or serve the site with .ci/site.
 site_name: meshcache
 site_description: A cache that all your Python workers share, with no server to run.
 theme:
@@ -32,11 +33,6 @@ plugins:
       separator: '[\s\-.,:=()]+' # So that "incr" finds "Cache.incr".
 extra_css:
   - style.css
-hooks:
-  - docs/hooks.py
-exclude_docs: |
-  *.py
-  __pycache__
 nav:
   - Overview: index.md
   - tutorial.md

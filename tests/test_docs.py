@@ -140,10 +140,11 @@ def test_the_architecture_page_names_only_files_that_exist():
 
 @pytest.mark.parametrize("folder", ["meshcache", "demos", "tests", ".ci", "docs"])
 def test_messages_and_comments_name_only_pages_that_exist(folder):
+    """The index is left out, because `.ci/site` makes it from the README."""
     suffixes = {"", ".py", ".h", ".md", ".toml", ".yaml", ".yml", ".html", ".js"}
     files = [f for f in (ROOT / folder).rglob("*") if f.suffix in suffixes]
     text = b"\n".join(file.read_bytes() for file in files if file.is_file())
-    pages = re.findall(rb"\bdocs/[\w/-]+\.(?:md|svg|png)", text)
+    pages = re.findall(rb"\bdocs/(?!index\b)[\w/-]+\.(?:md|svg|png)", text)
 
     assert pages
     assert set() == {page for page in pages if not (ROOT / page.decode()).exists()}
