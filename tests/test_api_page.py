@@ -245,11 +245,10 @@ def tabulate_stable_names() -> Iterator[str]:
 
 def render_page(page: Path) -> str:
     tables = {"errors": tabulate_errors, "stable-names": tabulate_stable_names}
-    level = "##" if page in TOPICS else "###"
 
     def render_block(match: re.Match[str]) -> str:
         name = match[1]
-        body = ["\n".join(tables[name]())] if name in tables else describe(name, level)
+        body = ["\n".join(tables[name]())] if name in tables else describe(name, "##")
         parts = f"<!-- api: {name} -->", *body, "<!-- end -->"
         return link_pages("\n\n".join(filter(None, parts)), page)
 

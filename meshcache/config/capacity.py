@@ -92,7 +92,8 @@ class Capacity(Membership):
         30.0,
         0,
         86_400,
-        "How long a process reuses a decoded value before it reads it again.",
+        "How long a process keeps a decoded value for reuse. A write or an "
+        "invalidation removes it at once.",
         "Writes invalidate it at once; 0s turns the near cache off. As an option of a "
         "cache, 0 also turns off its copies of other hosts' keys.",
     )
@@ -100,7 +101,7 @@ class Capacity(Membership):
         1.0,
         0.001,
         60,
-        "How long one request waits for an unresponsive peer.",
+        "How long one request waits for a host that does not answer.",
         "Allow several round trips. A call with a loader then runs that loader, and "
         "other calls try again until outage_timeout.",
     )
@@ -120,15 +121,16 @@ class Capacity(Membership):
         0.001,
         86_400,
         "How long a caller waits for another caller's load before it raises "
-        "`LoadTimeout`. An async loader is cancelled after this time, but a caller's "
-        "own call of a memoized function only if you have set it.",
+        "`LoadTimeout`. If you set it, an async memoized function is also cancelled "
+        "after this time. The async loaders of `aget_or_load` and of background "
+        "refreshes always are.",
         "Set it above your slowest normal load.",
     )
     loader_threads: int = count(
         8,
         1,
         1024,
-        "Threads that run loaders for peers.",
+        "Threads that run loaders for other hosts.",
         "Match the number of concurrent queries that the database accepts "
         "from this node.",
     )
@@ -136,7 +138,7 @@ class Capacity(Membership):
         256,
         1,
         100_000,
-        "Async loaders that run at once for peers.",
+        "Async loaders that run at once for other hosts.",
         "Match the capacity of the event loop and its connection pool.",
     )
     max_refreshes: int = count(
@@ -158,14 +160,14 @@ class Capacity(Membership):
         4096,
         1,
         4096,
-        "The maximum number of memoized functions that a node runs for peers.",
+        "The maximum number of memoized functions that a worker runs for other hosts.",
         "Further functions run in the calling process.",
     )
     max_waiters: int = count(
         10_000,
         1,
         1_000_000,
-        "The maximum number of other hosts' callers that wait at this node for loads, "
+        "The maximum number of other hosts' callers that wait at a worker for loads, "
         "over all keys.",
         "Further ones run the loader themselves. Callers of the same host always wait.",
     )

@@ -177,14 +177,14 @@ class Config(Deprecated):
         unit=Unit("bytes", _read_cluster, measure=_utf8_length),
         low=1,
         high=64,
-        meaning="The name that all nodes of a cluster share.",
-        choose="Use one per application and environment. Nodes with another name "
+        meaning="The name that all processes of a cluster share.",
+        choose="Use one per application and environment. Processes with another name "
         "are rejected.",
     )
     bind: str = setting(
         "127.0.0.1:0",
         unit=Unit("host:port", _read_bind),
-        meaning="The address on which this node listens for gossip; port 0 picks a "
+        meaning="The address on which this process listens for gossip; port 0 picks a "
         "free port.",
         choose="Loopback for one host; a fixed port for several. One worker of a host "
         "holds it, and the others use the 512 ports that start 10,000 above it.",
@@ -200,14 +200,14 @@ class Config(Deprecated):
         None,
         unit=Unit("host or host:port", _read_advertise),
         none="the bind address, or the default route's address for 0.0.0.0",
-        meaning="The address that peers use to reach this node.",
+        meaning="The address that other hosts use to reach this one.",
         choose="Set it behind NAT or where a host has several networks.",
     )
     advertise_data_port: int = count(
         0,
         0,
         65_535,
-        "The port at which peers reach `data_port`; 0 means the same port.",
+        "The port at which other hosts reach `data_port`; 0 means the same port.",
         "Set it where ports are mapped, as by `docker run -p`.",
     )
     seeds: tuple[Seed, ...] = setting(
@@ -216,7 +216,7 @@ class Config(Deprecated):
         high=seed.SEEDS_MAX,
         meaning="The addresses used to join the cluster: host:port, "
         "dns://name:port, or a callable that returns them.",
-        choose="List two or three stable nodes, or one DNS name. A node may list "
+        choose="List two or three stable hosts, or one DNS name. A host may list "
         "itself. A single host needs no seeds.",
     )
     secret: str | None = setting(
@@ -226,17 +226,17 @@ class Config(Deprecated):
         high=secrets.MAX_LENGTH,
         none="a random one for this user and host",
         hidden=True,
-        meaning="The shared secret that authenticates nodes and encrypts their "
+        meaning="The shared secret that authenticates hosts and encrypts their "
         "traffic.",
-        choose="Random, the same on every node, kept out of the source: "
-        '`python -c "import secrets; print(secrets.token_urlsafe())"`.',
+        choose="Make one with `openssl rand -hex 32`, give it to every host, and keep "
+        "it out of the source.",
     )
     accepted_secrets: tuple[str, ...] = setting(
         (),
         unit=Unit("secrets", secrets.read_secrets, measure=len),
         high=secrets.MAX_ACCEPTED,
         hidden=True,
-        meaning="Other secrets that peers may use; one per line in the environment.",
+        meaning="Further secrets that hosts may use; one per line in the environment.",
         choose="The next or the previous secret, while it is being rotated.",
     )
     secret_file: str | None = setting(
@@ -246,7 +246,7 @@ class Config(Deprecated):
         high=4096,
         none="no file",
         meaning="A file with the secret on its first line, and accepted_secrets on any "
-        "further lines. It is read once, when the node is created.",
+        "further lines. Each process reads it once.",
         choose="Use it instead of secret for a mounted Kubernetes or Docker secret.",
     )
     insecure: bool = flag(
@@ -283,12 +283,13 @@ class Config(Deprecated):
     )
     observer: bool = flag(
         default=False,
-        meaning="Joins the cluster without owning any partitions.",
-        choose="Use it for command-line tools and short-lived jobs.",
+        meaning="This host uses the cache, but holds no entries, so it gets each from "
+        "another host.",
+        choose="Use it for task workers that run at their CPU limit.",
     )
     directory: bool = flag(
         default=True,
-        meaning="Lets nodes of one user on one host find each other without seeds.",
+        meaning="Lets one user's processes on a host find each other without seeds.",
         choose="Turn it off where processes of one host must not share.",
     )
     runtime_dir: str | None = setting(
@@ -297,7 +298,7 @@ class Config(Deprecated):
         low=1,
         high=4096,
         none="all of /dev/shm, /tmp and $XDG_RUNTIME_DIR",
-        meaning="The directory under which nodes of one host find each other.",
+        meaning="The directory in which the processes of a host find each other.",
         choose="Set it, for all processes alike, where they share none of those.",
     )
     host_lane: bool = flag(
@@ -320,7 +321,7 @@ class Config(Deprecated):
         None,
         "1KB",
         "1000GB",
-        "Bytes per second that a node transfers for handovers and new backups.",
+        "Bytes per second that a worker transfers for handovers and new backups.",
         "Set it if they saturate the network. It does not slow down a host that "
         "is shutting down, or the replication of new writes.",
         none="no limit",

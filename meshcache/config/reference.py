@@ -39,9 +39,9 @@ MESHCACHE_CLUSTER=shop-production
 MESHCACHE_MAX_BYTES=256MB
 ```
 
-Each setting is an environment variable, with `MESHCACHE_` before its name in capitals.
-It is also a keyword of `meshcache.start()` and `meshcache.Node()`. The keyword wins
-over the variable, and the variable over the [preset](#presets).
+Each setting is an environment variable, and a keyword of `meshcache.start()` and
+`meshcache.Node()`. The tables give both names. The keyword wins over the variable, and
+the variable over the [preset](#presets).
 An invalid value or an unknown keyword raises `ConfigError`, and nothing is started.
 Options such as `ttl` belong to a `Cache` instead.
 """
@@ -97,7 +97,8 @@ def _render_table(names: Iterable[str], *, has_advice: bool) -> Iterator[str]:
     for name in names:
         setting = Setting.of(Config.__dataclass_fields__[name])
         text = f"{setting.meaning} {setting.choose}" if has_advice else setting.meaning
-        yield f"| `{name}` | {default(name)} | {setting.bound} | {text} |"
+        both = f"`MESHCACHE_{name.upper()}`<br>`{name}`"
+        yield f"| {both} | {default(name)} | {setting.bound} | {text} |"
     yield ""
 
 
@@ -112,7 +113,7 @@ def _render_advanced() -> Iterator[str]:
     listed = set(deprecated).union(*_TOPICS.values())
     yield "## Advanced settings\n"
     yield "Most applications keep these defaults. Give all hosts the same values for"
-    yield "probes, suspicions and gossip.\n"
+    yield "probes, suspicions and gossip. A node, member or peer is one process.\n"
     names = (spec.name for spec in fields(Config) if spec.name not in listed)
     yield from _render_table(sorted(names), has_advice=False)
     yield "## Deprecated settings\n"

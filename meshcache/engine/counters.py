@@ -46,7 +46,9 @@ class EngineCounters(Counters):
     withdrawals: int = counter(
         "times that this host gave up its partitions, because it kept failing others"
     )
-    withdrawn: int = gauge("1 while this host owns no partitions for that reason")
+    withdrawn: int = gauge(
+        "1 while this host has given up its keys, because it kept failing the others"
+    )
     cut_off: int = gauge(
         "1 while this host has lost all others, and so refuses conditional writes"
     )

@@ -25,6 +25,7 @@ from meshcache.lifecycle.default import start_with_worker
 from meshcache.logs import Logger
 from meshcache.memoized.calls import encode_briefly
 from meshcache.operations.freshness import checked_seconds
+from meshcache.operations.ttl import Seconds
 from meshcache.redaction import describe_callable
 
 P = ParamSpec("P")
@@ -38,7 +39,7 @@ _opted_in: Final[WeakSet[_Endpoint]] = WeakSet()
 
 
 def cached(
-    ttl: float,
+    ttl: Seconds,
     *,
     max_age: int = 0,
     public: bool = False,
@@ -65,7 +66,7 @@ def cached(
     that is not recognized.
 
     Args:
-        ttl: seconds for which the cluster keeps a response.
+        ttl: how long the cluster keeps a response, in seconds or as a `timedelta`.
         max_age: seconds for which a browser may reuse it. By default the browser
             revalidates each time, which costs a 304, and so sees invalidations.
         public: the page is the same for every caller that passes the guards.
