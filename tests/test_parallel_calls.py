@@ -17,6 +17,8 @@ import pytest
 from meshcache.threads import start_thread
 from tests.conftest import PATIENCE, together
 
+pytestmark = pytest.mark.slow
+
 THREADS = 8
 ROUNDS = 500 if os.environ.get("TESTS_LONG") else 10
 
