@@ -189,6 +189,8 @@ class LoadServer:
             self._reply(
                 request, redirect(context, self._manager, self._cluster, request.hashed)
             )
+        elif self._pass_outcome(request):  # The load has ended since the last check.
+            self.leases.release([(found, request.hashed)] if found.version else [])
         elif found.version and self._can_run(request.spec.loader):
             self._run_loader(request, found)
         elif found.version:
@@ -225,20 +227,27 @@ class LoadServer:
             if now >= request.deadline:
                 self._reply(request, status_item(TIMED_OUT))
                 continue
-            lease, key, hashed = waiting[request], request.spec.key, request.hashed
-            outcome = outcomes.find_outcome(store, lease, key, hashed, now)
-            if outcome is None and is_due:
-                self._acquire(request)
-            elif outcome is None:
+            lease = waiting[request]
+            if not (is_due or store.has_load_ended(lease, request.hashed)):
                 self._waiting[request] = lease
-            elif outcome.kind == outcomes.VALUE:
-                self._reply(request, (LOADED, outcome.content, 0, 0, NEVER))
-            elif outcome.kind == outcomes.FAILED:
-                self._reply(request, status_item(FAILED, outcome.content))
-            elif outcome.kind == outcomes.ABANDONED:
+            elif not self._pass_outcome(request):
                 self._acquire(request)
-            else:
-                self._reply(request, _LOAD_YOURSELF)
+
+    def _pass_outcome(self, request: _Request) -> bool:
+        """Reply with what the awaited load has left; return False if it has nothing."""
+        lease, key, now = request.awaited.latest, request.spec.key, self._context.now
+        if lease is None:
+            return False
+        outcome = outcomes.find_outcome(self._store, lease, key, request.hashed, now)
+        if outcome is None or outcome.kind == outcomes.ABANDONED:
+            return False
+        if outcome.kind == outcomes.VALUE:
+            self._reply(request, (LOADED, outcome.content, 0, 0, NEVER))
+        elif outcome.kind == outcomes.FAILED:
+            self._reply(request, status_item(FAILED, outcome.content))
+        else:
+            self._reply(request, _LOAD_YOURSELF)
+        return True
 
     def _schedule_poll(self) -> None:
         if self._open and not self._is_polling:

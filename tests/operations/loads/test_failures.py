@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextvars import Context
 from dataclasses import dataclass
 from subprocess import CalledProcessError
+from threading import Event
 
 import pytest
 
 import meshcache
+from meshcache.engine.requests.loads import LoadServer
 from meshcache.operations.loads import lease
 from meshcache.runtime.loading.chain import skip_store
 from meshcache.runtime.loading.failures import error_of, failure_of
+from tests.conftest import PATIENCE
 
 
 class HttpError(Exception):
@@ -60,6 +63,35 @@ def test_waiters_get_the_exception_type(spot, together, until, detail, expected_
 
     assert {(HttpError, 404, detail)} == {(type(e), e.status, e.detail) for e in errors}
     assert expected_loads == len(loads)
+
+
+@pytest.mark.slow
+def test_a_remote_waiter_gets_a_failure_that_comes_while_it_asks_again(
+    pair, name, owned_by, until, monkeypatch
+):
+    key, loads = owned_by(pair[0], name), []
+    acquire, asks_again = LoadServer._acquire, Event()
+
+    def load():
+        loads.append(1)
+        asks_again.wait(PATIENCE)
+        raise LookupError("gone")
+
+    def let_the_load_end_first(server, request):
+        if request.awaited.latest:
+            asks_again.set()
+            wait([holder], PATIENCE)
+        acquire(server, request)
+
+    monkeypatch.setattr(LoadServer, "_acquire", let_the_load_end_first)
+    with ThreadPoolExecutor() as pool:
+        holder = pool.submit(pair[0].cache(name).get_or_load, key, load)
+        until(lambda: loads)
+        with pytest.raises(LookupError, match="gone"):
+            pair[1].cache(name).get_or_load(key, load)
+
+    assert asks_again.is_set()
+    assert [1] == loads
 
 
 def test_a_failure_without_waiters_is_not_formatted(solo, name, monkeypatch):
