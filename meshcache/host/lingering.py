@@ -80,11 +80,17 @@ def identify_server() -> int:
     with suppress(OSError, ValueError, IndexError):
         is_spawned = multiprocessing is not None and multiprocessing.parent_process()
         is_forked = int(_read_status("self")[_FLAGS]) & _FORKED_WITHOUT_EXEC
-        # A daemon is forked too, but its parent is the init process.
-        program = Path(f"/proc/{os.getppid()}/exe")
-        if (is_spawned or is_forked) and program.samefile("/proc/self/exe"):
+        if (is_spawned or is_forked) and _is_like_parent():
             return _identify(os.getppid())
     return 0
+
+
+def _is_like_parent() -> bool:
+    """Tell a worker from a daemon, which is forked too, but whose parent is init."""
+    try:
+        return Path(f"/proc/{os.getppid()}/exe").samefile("/proc/self/exe")
+    except PermissionError:  # One of the two has dropped root.
+        return os.getsid(os.getppid()) == os.getsid(0)
 
 
 def list_workers(

@@ -47,10 +47,11 @@ from meshcache.lifecycle.servers.notices import (
 )
 from meshcache.lifecycle.servers.signals import hold_off_sigterm
 from meshcache.lifecycle.servers.uvicorn import lacks_hook, stop_with_uvicorn
-from meshcache.lifecycle.servers.uwsgi import is_uwsgi_master
+from meshcache.lifecycle.servers.uwsgi import find_helper_remedy, is_uwsgi_master
 from meshcache.lifecycle.servers.workers import (
     is_loading_worker,
     is_worker,
+    warn_of_abrupt_stop,
     warn_of_late_start,
     watcher,
 )
@@ -220,6 +221,8 @@ class Lifecycle:
         is_late = not (is_asked or self.starts_with_worker) and runtime.handle.is_first
         if is_late and config.seeds:
             warn_of_late_start()
+        if config.seeds and runtime.handle.path and (remedy := find_helper_remedy()):
+            warn_of_abrupt_stop(remedy)
 
     def _adopt_runner(self, runner: Runner) -> None:
         runtime = runner.runtime
@@ -319,10 +322,8 @@ class Lifecycle:
     def _handle_event(self, event: EventCallback | StoreChanged) -> None:
         if isinstance(event, Changed):
             self._events.publish(event)
-            own_host_id = (
-                None if (runtime := self._runtime) is None else runtime.me.host_id
-            )
-            self._incidents.check_member(event.member, own_host_id)
+            me = None if (runtime := self._runtime) is None else runtime.me.host_id
+            self._incidents.check_member(event.member, me)
         elif isinstance(event, Publish):
             self._gateways.deliver(*event)
         elif isinstance(event, MakeReport):
@@ -471,7 +472,8 @@ class Lifecycle:
     def _read_notice(self, *, is_told: bool = False) -> Notice:
         """Return the notice for an exit that begins now."""
         possible, runtime = ~Expect.NOTHING, self._runtime
-        if not (self.config.seeds and watcher.is_worker(self._kind)):
+        is_serving = watcher.is_running and self._kind is ProcessKind.SERVING
+        if not (self.config.seeds and is_serving):
             possible &= ~Expect.NEW_HOST
         # A lone host has no handover to avoid, so its old workers need not wait.
         if runtime is None or runtime.store.shared.host_count <= 1:
@@ -528,7 +530,8 @@ class Lifecycle:
 
     def stop_at_exit(self, *, is_told: bool = False) -> None:
         """Stop at process exit, after giving a replacement worker time to start."""
-        self._stop(self._read_notice(is_told=is_told))
+        with hold_off_sigterm():
+            self._stop(self._read_notice(is_told=is_told))
 
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
         """Stop this node, and let its next use start it again, as a new member."""
@@ -600,8 +603,7 @@ class Lifecycle:
 
     def catch_up(self) -> None:
         """Run the timers that are due after a test has moved the clock."""
-        runtime = self._runtime
-        if runtime is not None:
+        if (runtime := self._runtime) is not None:
             runtime.catch_up()
 
 
@@ -618,8 +620,7 @@ def running() -> list[Lifecycle]:
 def _stop_all() -> None:
     """Leave gracefully at exit, so that peers need not detect a failure."""
     for node in list(_running):
-        with hold_off_sigterm():
-            node.stop_at_exit()
+        node.stop_at_exit()
     finish_logs()
 
 
@@ -646,6 +647,5 @@ def stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
         _stop_all()
     for node in list(_running):
         if (runtime := node._runtime) is not None and not runtime.alone:  # noqa: SLF001
-            with hold_off_sigterm():
-                node.stop_at_exit()
-                node.renew()
+            node.stop_at_exit()
+            node.renew()

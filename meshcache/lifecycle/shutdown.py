@@ -220,7 +220,8 @@ class Shutdown:
             case Stage.AWAIT_HOST:
                 waits = may_wait and self._awaits_host(view, now)
             case Stage.AWAIT_SIBLINGS:
-                waits = may_wait and self._awaits_siblings(view)
+                waits = may_wait and Expect.SIBLINGS_STOP in self._expects
+                waits = waits and not view.is_alone() and view.has_staying_worker()
             case Stage.MEET_SIBLING:
                 return self._meet_sibling(view, now)
             case _:
@@ -255,10 +256,6 @@ class Shutdown:
         if not view.has_entries():
             return view.has_dormant_partitions()
         return view.is_rebalancing() if view.fits_others() else now < due_at
-
-    def _awaits_siblings(self, view: View) -> bool:
-        is_expected = Expect.SIBLINGS_STOP in self._expects
-        return is_expected and not view.is_alone() and view.has_staying_worker()
 
     def _meet_sibling(self, view: View, now: float) -> Stage:
         """Keep other hosts from taking over partitions that a new process serves."""

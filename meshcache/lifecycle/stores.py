@@ -34,6 +34,8 @@ _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - its permissions are checked
 
 _log = Logger("meshcache.store")
 _logged_reasons: set[str] = set()
+_first_paths: dict[str, Path] = {}
+"""Where this process, or one that it was forked from, first opened each store."""
 
 
 def _name_store(config: Config, secret: str) -> str:
@@ -91,8 +93,17 @@ def _choose_access(config: Config, *, is_passive: bool) -> Access:
 
 
 def _warn_of_other_users(folder: Path) -> None:
-    """Warn if a directory that is meant for one application has two users' stores."""
-    base = folder.parents[1]
+    """Warn if the processes of one application have the stores of two users."""
+    base, first = folder.parents[1], _first_paths.setdefault(folder.name, folder)
+    if first.parent.name != folder.parent.name:
+        _log.warning(
+            "This process runs as user %d, so it does not share the cache that its "
+            "parent has used in %s. Start the server as that user instead of giving it "
+            "--user or --uid, or use no cache while the application is imported.",
+            os.geteuid(),
+            first,
+        )
+        return
     with suppress(OSError):
         others = {*base.glob("meshcache-[0-9]*")} - {folder.parent}
         if others and not base.stat().st_mode & stat.S_ISVTX:

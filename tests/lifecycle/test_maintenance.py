@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import signal
 import sys
 import time
 from types import SimpleNamespace
@@ -16,7 +15,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.engine.effects import Changed
 from meshcache.lifecycle import lifecycle, maintenance, member, wallclock
 from meshcache.lifecycle.maintenance import Event, Maintenance, Task
-from meshcache.lifecycle.servers import rq
+from meshcache.lifecycle.servers import rq, uvicorn
 from meshcache.memoized.aliases import list_aliases
 from meshcache.model import State
 
@@ -108,9 +107,8 @@ class Causes:
         self.loop.close()
 
     def import_uvicorn(self):
-        server = SimpleNamespace(capture_signals=None)
-        module = SimpleNamespace(signal=signal, Server=server)
-        self.patch.setitem(sys.modules, "uvicorn.server", module)
+        self.patch.setattr(uvicorn._Hook, "is_installed", False)
+        self.patch.setitem(sys.modules, "uvicorn.server", SimpleNamespace())
 
     def break_link(self):
         reachability = self.runtime.upstreams.reachability

@@ -24,6 +24,9 @@ from typing import Any
 
 import pytest
 
+from meshcache import Node
+from tests.servers.two_hosts import SECRET
+
 SHOP = Path(__file__).parent / "shop"
 USERS = 40
 CLIENTS = 8
@@ -327,3 +330,20 @@ def visitors() -> Callable[[Callable[[], Any]], Visitors]:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     return lambda connect: Visitors(connect, seed)
+
+
+@pytest.fixture
+def address(shop, free_port):
+    """Return the address of the server's host."""
+    bind = f"127.0.0.1:{free_port()}"
+    shop.environ |= {"MESHCACHE_BIND": bind, "MESHCACHE_SECRET": SECRET}
+    return bind
+
+
+@pytest.fixture
+def other(address, cluster):
+    """Return a node on a second host, which has not started yet."""
+    settings = {"directory": False, "host_lane": False, "secret": SECRET}
+    node = Node(cluster=cluster, seeds=[address], **settings)
+    yield node
+    node.stop(1.0)

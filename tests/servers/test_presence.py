@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import re
 import shlex
 import signal
@@ -10,20 +9,28 @@ import socket
 import sys
 import time
 import urllib.request
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from meshcache import Cache, Node, State
 from meshcache.config.timers import LOADING_TIMEOUT
 from meshcache.engine.replication import follower
+from tests.servers.two_hosts import (
+    ABRUPT,
+    GRACEFUL,
+    KEYS,
+    LATE,
+    SECRET,
+    count_by_job,
+    count_by_request,
+    count_owners,
+    fill,
+    is_listening,
+    read_log,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
-
-KEYS = range(400)
-SECRET = "a secret of these tests only"
-LATE = "joined the cluster only when"
-ABRUPT = "handed this host's entries over"
 
 SYNC_GUNICORN = "gunicorn --workers 2 --bind 127.0.0.1:{port} "
 GUNICORN = SYNC_GUNICORN + "--keep-alive 75 --graceful-timeout 15 "
@@ -35,7 +42,6 @@ UWSGI = (
     "uwsgi --http-socket 127.0.0.1:{port} --master --processes 2 --enable-threads "
     "--module quiet_app:wsgi "
 )
-GRACEFUL = "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
 PURE = "--py-call-uwsgi-fork-hooks "
 CELERY = "celery --app quiet_app:app worker --without-mingle --concurrency 2 "
 FASTAPI = "fastapi run quiet_app.py --host 127.0.0.1 --port {port} "
@@ -81,7 +87,7 @@ SERVERS = {
     "granian-wsgi": (GRANIAN + "--interface wsgi quiet_app:wsgi", 2, "flask", "chain"),
     "daphne": ("daphne --port {port} quiet_app:asgi", 1, "django", ""),
     "uwsgi": (UWSGI + GRACEFUL, 2, "django", ""),
-    "uwsgi-lazy": (UWSGI + "--lazy-apps --die-on-term", 2, "flask", ""),
+    "uwsgi-lazy": (UWSGI + "--lazy-apps " + GRACEFUL, 2, "flask", ""),
     "uwsgi-pure": (UWSGI + PURE + GRACEFUL, 2, "flask", ""),
     "celery": (CELERY, 2, "django", ""),
     "celery-threads": (CELERY + "--pool threads", 1, "memoize", ""),
@@ -100,69 +106,12 @@ ROWS = [
 ]
 
 
-@pytest.fixture
-def address(shop, free_port):
-    """Return the address of the server's host."""
-    bind = f"127.0.0.1:{free_port()}"
-    shop.environ |= {"MESHCACHE_BIND": bind, "MESHCACHE_SECRET": SECRET}
-    return bind
-
-
-@pytest.fixture
-def other(address, cluster):
-    """Return a node on a second host, which has not started yet."""
-    settings = {"directory": False, "host_lane": False, "secret": SECRET}
-    node = Node(cluster=cluster, seeds=[address], **settings)
-    yield node
-    node.stop(1.0)
-
-
-def is_listening(address: str) -> bool:
-    with suppress(OSError), socket.create_connection(address.split(":")):
-        return True
-    return False
-
-
-def count_owners(node: Node) -> int:
-    return sum(m.state is State.ALIVE and m.weight > 0 for m in node.members())
-
-
-def read_log(shop) -> str:
-    return (shop.at / "server.log").read_text()
-
-
-def fill(other: Node) -> Cache:
-    things = Cache("things", ttl=600, node=other)
-    assert [] == things.set_many(dict.fromkeys(KEYS, "value"))
-    owners = {other.explain("things", key).owner.name == other.me.name for key in KEYS}
-    assert {True, False} == owners
-    return things
-
-
-def count_by_request(port: int, stack: ExitStack) -> int:
-    """Leave the connection open and idle, as a load balancer does."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    stack.enter_context(closing(connection)).request("GET", "/things")
-    return int(connection.getresponse().read())
-
-
 def count_reads(node: Node):
     """Yield the hits that other nodes have counted for their hosts."""
     for node_id, report in node.reports().items():
         if node_id != node.me.node_id:
             counts = report["caches"].get("things", {})
             yield counts.get("host", 0) + counts.get("peer", 0)
-
-
-def count_by_job(shop, name, until) -> int:
-    url = shop.environ["REDIS"]
-    if name.startswith("rq"):
-        send = f"rq enqueue --url {url} quiet_app.write_count"
-    else:
-        send = f"celery --broker {url} call quiet_app.write_count"
-    assert 0 == shop.start(send.split()).process.wait(60)
-    until((shop.at / "count").exists, 60)
-    return int((shop.at / "count").read_text())
 
 
 @pytest.mark.release_unless(row=[(name, False) for name in COMMON_SERVERS])
@@ -193,8 +142,6 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
             assert len(KEYS) == count_by_job(shop, name, until)
         else:
             assert len(KEYS) == count_by_request(shop.port, stack)
-        if name == "uwsgi-lazy":  # die-on-term would kill a worker that is still busy.
-            until(lambda: "GET /things" in read_log(shop), 60)
         if name == "hypercorn":  # One worker stops later than the other.
             request = stack.enter_context(socket.socket())
             request.connect(("127.0.0.1", shop.port))
@@ -371,26 +318,6 @@ def test_secret_that_is_given_late_still_finds_its_store(shop, cluster, until):
     until(lambda: "visitor:" in read_log(shop), 60)
 
     assert "visitor: logged in" in read_log(shop)
-
-
-UNKNOWN_RELEASES = {
-    "uvicorn": "import uvicorn.server; del uvicorn.server.Server.capture_signals",
-    "Hypercorn": (
-        "import multiprocessing, hypercorn.run; "
-        "multiprocessing.current_process()._target = hypercorn.run.run"
-    ),
-}
-
-
-@pytest.mark.release_unless(server=["uvicorn"])
-@pytest.mark.parametrize("server", UNKNOWN_RELEASES)
-def test_server_without_the_expected_internals_is_named(shop, server):
-    start = "import meshcache, os; meshcache.start(); os._exit(0)"
-    program = f"{UNKNOWN_RELEASES[server]}; {start}"
-
-    assert 0 == shop.start(["python", "-c", program]).process.wait(60)
-
-    assert f"does not recognise this release of {server}" in read_log(shop)
 
 
 FILL = "import meshcache as m; m.start(); m.Cache('things').set_many({1: 1, 2: 2})"

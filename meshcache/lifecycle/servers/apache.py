@@ -16,10 +16,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Final, final
 
 from meshcache.clock import NEVER, monotonic
-from meshcache.lifecycle.servers.signals import warn_once
+from meshcache.lifecycle.servers.signals import rely_on, warn_once
 from meshcache.lifecycle.shutdown import Expect, Notice
 
 KILL_SECONDS: Final = 3.0
@@ -45,11 +45,10 @@ def is_mod_wsgi() -> bool:
 
 
 @cache
+@rely_on("mod_wsgi")
 def call_at_shutdown(drain: Callable[[], None]) -> None:
     """Have mod_wsgi call *drain* as soon as it begins to stop this process."""
-    module: Any = sys.modules.get("mod_wsgi")
-    if not hasattr(module, "subscribe_shutdown"):
-        return
+    module = sys.modules["mod_wsgi"]
     pid_file = _find_pid_file() if module.process_group else None
 
     def on_shutdown(*_: object, **__: object) -> None:

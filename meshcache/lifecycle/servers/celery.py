@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any, Final, final
 
 from meshcache.host.lingering import list_workers
+from meshcache.lifecycle.servers.signals import rely_on
 from meshcache.lifecycle.shutdown import RECYCLED, Expect, Notice
 
 _EXIT_TO_RECYCLE: Final = 155
@@ -21,6 +22,7 @@ class _Exit:
 
 
 @cache
+@rely_on("Celery")
 def call_in_workers(on_worker: Callable[[Callable[[], bool]], None]) -> None:
     """Have each process that runs tasks call *on_worker* when it starts."""
     signals = sys.modules["celery.signals"]
@@ -29,6 +31,7 @@ def call_in_workers(on_worker: Callable[[Callable[[], bool]], None]) -> None:
         _Exit.has_siblings = bool(list_workers())
         on_worker(lambda: True)
 
+    @rely_on("Celery")
     def on_ready(sender: Any, **_: object) -> None:
         if not type(sender.pool).__module__.endswith(".prefork"):
             on_worker(lambda: True)
@@ -38,14 +41,16 @@ def call_in_workers(on_worker: Callable[[Callable[[], bool]], None]) -> None:
 
 
 @cache
-def call_at_exit(stop: Callable[[], None]) -> None:
-    """Have each process of a pool call *stop* before it ends."""
+@rely_on("Celery")
+def call_at_exit(stop: Callable[[], None]) -> bool:
+    """Have each process of a pool call *stop* before it ends; true if it will."""
 
     def on_exit(exitcode: object = None, **_: object) -> None:
         _Exit.status = exitcode
         stop()
 
     sys.modules["celery.signals"].worker_process_shutdown.connect(on_exit, weak=False)
+    return True
 
 
 def read_notice() -> Notice | None:

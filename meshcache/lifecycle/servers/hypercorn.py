@@ -4,26 +4,21 @@ from __future__ import annotations
 
 import sys
 
-from meshcache.lifecycle.servers.signals import warn_of_unknown_release
+from meshcache.lifecycle.servers.signals import rely_on
 from meshcache.lifecycle.shutdown import RECYCLED, Expect, Notice
 
 
+@rely_on("Hypercorn")
 def read_notice() -> Notice | None:
-    """Return the notice of one of its workers, or warn if that cannot be known."""
-    multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is None or "hypercorn" not in sys.modules:
+    """Return the notice of one of its workers."""
+    if "hypercorn" not in sys.modules or "multiprocessing" not in sys.modules:
         return None
-    process = multiprocessing.current_process()
-    target = getattr(getattr(process, "_target", None), "__module__", "")
-    if not target.startswith("hypercorn."):
+    process = vars(sys.modules["multiprocessing"].current_process())
+    if not getattr(process.get("_target"), "__module__", "").startswith("hypercorn."):
         return None
-    event = getattr(process, "_kwargs", {}).get("shutdown_event")
-    if event is None:
-        warn_of_unknown_release("Hypercorn", "Run it with one worker")
-        return None
+    event, config = process["_kwargs"]["shutdown_event"], process["_kwargs"]["config"]
     if event.is_set():
         return Notice(Expect.NEW_HOST | Expect.SIBLINGS_STOP)
-    config = process._kwargs.get("config")  # noqa: SLF001
-    if getattr(config, "max_requests", None) is None:
+    if config.max_requests is None:
         return None
     return Notice(RECYCLED if config.workers > 1 else Expect.NOTHING)

@@ -1,14 +1,17 @@
-"""Ask the servers whether this process stops, and hook their ways out of it.
+"""Ask the server whether this process is stopping, and hook its ways of exiting.
 
-No server records when it got its signal. A node checks at least at each heartbeat, and
-so knows two times between which the signal came.
+A server's deadline counts from its signal, but no server records when that came. So a
+node checks at each heartbeat: the signal came after the last check that found the
+server running, and before the first that found it stopping. `_Checked` has both times.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
-from typing import final
+from functools import cache
+from typing import NoReturn, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.lifecycle.servers import (
@@ -20,7 +23,7 @@ from meshcache.lifecycle.servers import (
     uvicorn,
     uwsgi,
 )
-from meshcache.lifecycle.servers.stacks import list_calls
+from meshcache.lifecycle.servers.stacks import is_in, list_calls
 from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
 
 
@@ -32,31 +35,46 @@ class _Checked:
 def follow_server(
     *, stop: Callable[[], None], stop_job: Callable[[], None], drain: Callable[[], None]
 ) -> None:
-    """Prepare for the exits that skip `atexit`, because a node starts now.
+    """Hook the exits that skip `atexit`. Call this whenever a node starts.
 
     Args:
-        stop: ends all nodes.
-        stop_job: the same in a process for whose exit the next job waits.
-        drain: hands the entries over, while the process goes on.
+        stop: stops all nodes.
+        stop_job: stops them faster, because RQ's next job waits for this exit.
+        drain: hands the entries over, and leaves the nodes running.
     """
     _Checked.running_at, _Checked.stopping_at = monotonic(), NEVER
     calls = list_calls()
     gunicorn.find_worker(calls)
-    hypercorn.read_notice()  # If it will not be able to tell, it says so now.
-    apache.call_at_shutdown(drain)
+    hypercorn.read_notice()  # This warns now if its release is unknown.
+    if apache.is_mod_wsgi():
+        apache.call_at_shutdown(drain)
     if uwsgi.find_worker() == 0:
         uwsgi.call_in_workers(None)
     if rq.is_work_horse(calls):
-        rq.stop_before_os_exit(stop_job)
-    if "celery.signals" in sys.modules:
-        celery.call_at_exit(stop)
+        _stop_before_os_exit(stop_job)
+    is_unhooked = "celery.signals" in sys.modules and not celery.call_at_exit(stop)
+    if is_unhooked or is_in(calls, "gunicorn.dirty.worker."):
+        _stop_before_os_exit(stop)
     for name in ("multiprocessing.util", "billiard.util"):
         if (util := sys.modules.get(name)) is not None:
             util.Finalize(None, stop, exitpriority=0)
 
 
+@cache
+def _stop_before_os_exit(stop: Callable[[], None]) -> None:
+    exit_now = os._exit
+
+    def stop_and_exit(status: int) -> NoReturn:
+        try:
+            stop()
+        finally:
+            exit_now(status)
+
+    os._exit = stop_and_exit
+
+
 def is_server_stopping() -> bool:
-    """Return whether the server is only waiting for its connections or its job."""
+    """Return whether the server has got its signal, and is finishing its work."""
     now = monotonic()
     is_stopping = gunicorn.is_stopping() or uvicorn.is_stopping() or rq.is_stopping()
     _Checked.stopping_at = min(_Checked.stopping_at, now) if is_stopping else NEVER
@@ -66,7 +84,7 @@ def is_server_stopping() -> bool:
 
 
 def read_notice(*, is_told: bool = False) -> Notice:
-    """Return what the server says of a stop of this process."""
+    """Return the server's notice. With *is_told*, assume that it has got SIGTERM."""
     is_told = is_told or uvicorn.is_stopping() or rq.is_stopping()
     _Checked.stopping_at = noticed_at = min(_Checked.stopping_at, monotonic())
     return (

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
-from functools import cache
-from typing import NoReturn
-
-from meshcache.lifecycle.servers.signals import find_sigterm_receiver
+from meshcache.lifecycle.servers.signals import find_sigterm_receiver, rely_on
 from meshcache.lifecycle.servers.stacks import Stack
 
 
@@ -16,20 +11,8 @@ def is_work_horse(calls: Stack) -> bool:
     return any(n.startswith("rq.") and n.endswith("main_work_horse") for n, _ in calls)
 
 
-@cache
-def stop_before_os_exit(stop: Callable[[], None]) -> None:
-    """Replace `os._exit` in a process that runs only one job."""
-    exit_now = os._exit
-
-    def stop_and_exit(status: int) -> NoReturn:
-        try:
-            stop()
-        finally:
-            exit_now(status)
-
-    os._exit = stop_and_exit
-
-
+@rely_on("RQ")
 def is_stopping() -> bool:
     """Return whether this worker has got a signal to stop."""
-    return bool(getattr(find_sigterm_receiver(), "_shutdown_requested_date", None))
+    worker = find_sigterm_receiver("rq.worker")
+    return worker is not None and bool(worker._shutdown_requested_date)  # noqa: SLF001

@@ -1,23 +1,26 @@
-"""Inspect and hold off SIGTERM, and warn where it would cut a handover short."""
+"""Inspect, handle and hold off SIGTERM, and warn of what would cut a stop short."""
 
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 from meshcache.logs import Logger
 
 _log = Logger("meshcache.node")
+_warned: dict[str, object] = {}
 
 
-def find_sigterm_receiver() -> Any:
-    """Return the object whose method handles SIGTERM, or None."""
-    return getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+def find_sigterm_receiver(module: str) -> Any:
+    """Return the object whose method handles SIGTERM, if *module* has its class."""
+    receiver = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    names = (f"{each.__module__}." for each in type(receiver).__mro__)
+    return receiver if any(name.startswith(f"{module}.") for name in names) else None
 
 
 def is_sigterm_handled() -> bool:
@@ -27,6 +30,13 @@ def is_sigterm_handled() -> bool:
         caught = int(status.partition(b"SigCgt:")[2].split()[0], 16)
         return bool(caught >> (signal.SIGTERM - 1) & 1)
     return True
+
+
+def exit_on_sigterm() -> None:
+    """Make SIGTERM a normal exit, unless the application handles it."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
 
 @contextmanager
@@ -46,15 +56,23 @@ def hold_off_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, handler)
 
 
-@cache
 def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged it before."""
-    _log.warning(message)
+    """Log a warning, unless a thread of this process has logged it before."""
+    if _warned.setdefault(message, mine := object()) is mine:
+        _log.warning(message)
 
 
-def warn_of_unknown_release(server: str, advice: str) -> None:
-    """Warn of a server that lacks the internals on which its module relies."""
-    warn_once(
-        f"meshcache does not recognise this release of {server}, which may end its "
-        f"workers before they have handed this host's entries over. {advice}."
-    )
+@contextmanager
+def rely_on(server: str) -> Iterator[None]:
+    """Warn, and skip the rest of the block, if a server lacks what the block uses.
+
+    A function with this decorator returns None then.
+    """
+    try:
+        yield
+    except (AttributeError, LookupError, TypeError, ValueError):
+        warn_once(
+            f"meshcache does not recognise this release of {server}, which may end its "
+            "workers before they have handed this host's entries over. Upgrade "
+            "meshcache, or keep backups (replicas=1)."
+        )

@@ -8,12 +8,12 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from contextlib import suppress
-from functools import cache
-from typing import Any
+from functools import partial
+from types import ModuleType
+from typing import Any, final
 
 from meshcache.forks import notice_fork
-from meshcache.lifecycle.servers.signals import warn_once
+from meshcache.lifecycle.servers.signals import is_sigterm_handled, rely_on
 from meshcache.lifecycle.shutdown import RECYCLED, TOLD, UNEXPLAINED, Expect, Notice
 
 
@@ -35,45 +35,84 @@ def has_sub_interpreters() -> bool:
     return "mount" in options and "single-interpreter" not in options
 
 
-@cache
+@final
+class _Module(ModuleType):
+    """The module `uwsgi`, which keeps our hook if the application assigns its own.
+
+    The first import of `uwsgidecorators` does that too.
+    """
+
+    on_worker: Any = None
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_hook = name == "post_fork_hook"
+        super().__setattr__(name, partial(_run_hooks, value) if is_hook else value)
+
+
+def _run_hooks(hook: Callable[[], object] | None) -> None:
+    notice_fork()
+    if hook is not None:
+        hook()
+    if _Module.on_worker and find_worker():  # Mules and spoolers run the hook too.
+        _Module.on_worker(lambda: True)
+
+
+@rely_on("uWSGI")
 def call_in_workers(on_worker: Callable[[Callable[[], bool]], None] | None) -> None:
     """Have each worker of this master notice its fork, and call *on_worker*."""
-    uwsgi: Any = sys.modules["uwsgi"]
-    decorators = sys.modules.get("uwsgidecorators")
-    earlier = None if decorators else getattr(uwsgi, "post_fork_hook", None)
-
-    def hook() -> None:
-        notice_fork()
-        if earlier is not None:
-            earlier()
-        if on_worker is not None:
-            on_worker(lambda: True)
-
-    if decorators:
-        decorators.postfork(hook)
-    else:
-        uwsgi.post_fork_hook = hook
+    _Module.on_worker, uwsgi = on_worker or _Module.on_worker, sys.modules["uwsgi"]
+    if type(uwsgi) is not _Module:
+        uwsgi.__class__ = _Module
+        setattr(uwsgi, "post_fork_hook", getattr(uwsgi, "post_fork_hook", None))  # noqa: B010
 
 
-def warn_of_reload_on_sigterm() -> None:
-    """Warn, in the first worker, if SIGTERM would not stop the server."""
+def _read_option(name: str) -> Any:
+    """Return an option's last value; 0 if it is not set, or is turned off."""
+    value = sys.modules["uwsgi"].opt.get(name, 0)
+    value = value[-1] if isinstance(value, list) else value
+    return 0 if value in {b"false", b"off", b"no", b"0"} else value
+
+
+@rely_on("uWSGI")
+def find_remedy() -> str | None:
+    """Return what to change if a stop could skip a worker's `atexit`.
+
+    That happens to a busy worker unless the stop is graceful. Its idle siblings have
+    left the handover to it by then.
+    """
     uwsgi = sys.modules["uwsgi"]
-    has_setting = "die-on-term" in uwsgi.opt or "unix_signal:15" in str(uwsgi.opt)
-    if find_worker() == 1 and not has_setting and uwsgi.version_info < (2, 1):
-        warn_once(
-            "uWSGI takes SIGTERM for a reload, so a process manager will kill it "
-            "before it has handed this host's entries over. Set hook-master-start "
-            "= unix_signal:15 gracefully_kill_them_all."
+    if not (uwsgi.masterpid() and uwsgi.has_threads):
+        return "Set master = true and enable-threads = true"
+    options = "skip-atexit", "skip-atexit-teardown", "async", "gevent", "asyncio"
+    if harmful := [*filter(_read_option, options)]:
+        return f"Do not set {' or '.join(harmful)}"
+    hook, action = "hook-master-start", "unix_signal:15 gracefully_kill_them_all"
+    if "UWSGI_EMPEROR_FD" in os.environ:
+        hook, action = "hook-emperor-stop", "callint:gracefully_kill_them_all 0"
+    return None if action in str(uwsgi.opt) else f"Set {hook} = {action}"
+
+
+@rely_on("uWSGI")
+def find_helper_remedy() -> str | None:
+    """Return what to change if uWSGI would end this process last, without `atexit`."""
+    if find_worker() == 0 and getattr(sys.modules["uwsgi"], "i_am_the_spooler", bool)():
+        return "Use caches in a mule instead of the spooler, which uWSGI kills"
+    has_parent = "UWSGI_RELOADS" in os.environ and find_worker() is None
+    if has_parent and os.getsid(0) == os.getpid() and not is_sigterm_handled():
+        return (
+            "Turn SIGTERM into sys.exit() in this program of uWSGI's attach-daemon, "
+            "and set reload-mercy = 30"
         )
+    return None
 
 
+@rely_on("uWSGI")
 def read_notice() -> Notice | None:
     """Return the notice of a worker that is exiting."""
     if not (number := find_worker()):
         return None
     uwsgi = sys.modules["uwsgi"]
-    with suppress(LookupError, TypeError, ValueError):
-        served = uwsgi.workers()[number - 1]["delta_requests"]
-        if 0 < int(uwsgi.opt["max-requests"]) <= served:
-            return Notice(RECYCLED if uwsgi.numproc > 1 else Expect.NOTHING)
+    served = uwsgi.workers()[number - 1]["delta_requests"]
+    if 0 < int(_read_option("max-requests")) <= served:
+        return Notice(RECYCLED if uwsgi.numproc > 1 else Expect.NOTHING)
     return Notice(UNEXPLAINED if uwsgi.numproc > 1 else TOLD)

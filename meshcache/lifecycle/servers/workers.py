@@ -9,14 +9,19 @@ application. gunicorn, uWSGI and Celery have hooks for their workers instead.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, TypeAlias, final
 
-from meshcache.lifecycle.servers import apache, celery, gunicorn, rq, uwsgi, waitress
-from meshcache.lifecycle.servers.signals import is_sigterm_handled, warn_once
+from meshcache.lifecycle.servers import apache, celery, gunicorn, rq, uwsgi
+from meshcache.lifecycle.servers.signals import (
+    exit_on_sigterm,
+    is_sigterm_handled,
+    warn_once,
+)
 from meshcache.lifecycle.servers.stacks import (
     Stack,
     is_in,
@@ -25,7 +30,6 @@ from meshcache.lifecycle.servers.stacks import (
     list_own_calls,
 )
 from meshcache.lifecycle.sockets import is_listening
-from meshcache.model import ProcessKind
 
 
 class _Phase(Enum):
@@ -57,16 +61,7 @@ _PHASES: Final = {
 _JOBS: Final = ("celery.app.task.apply", "ipykernel.")
 """Prefixes of the calls that make a script look like a worker."""
 
-_SERVERS: Final = {
-    "daphne",
-    "granian",
-    "hypercorn",
-    "rq",
-    "uvicorn",
-    "uwsgi",
-    "waitress",
-}
-
+_SERVERS: Final = "daphne", "granian", "hypercorn", "rq", "uvicorn", "uwsgi", "waitress"
 _NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRESET"}
 
 IsServing: TypeAlias = Callable[[], bool] | None
@@ -150,10 +145,6 @@ class _Watcher:
 
     is_running = is_guessing = has_served = False
 
-    def is_worker(self, kind: ProcessKind) -> bool:
-        """Return whether this process, which is of *kind*, is a server's worker."""
-        return self.is_running and kind is ProcessKind.SERVING
-
 
 watcher: Final = _Watcher()
 
@@ -168,12 +159,9 @@ def watch_server(on_worker: Callable[[IsServing], None], *, is_forked: bool) -> 
     if "celery.signals" in sys.modules:
         celery.call_in_workers(on_worker)
     if is_in(calls, "waitress.runner."):
-        waitress.exit_on_sigterm()
+        exit_on_sigterm()  # waitress does not handle that signal.
     if (worker := gunicorn.find_worker(calls)) is not None:
-        is_wsgi = not gunicorn.runs_lifespan(worker)
-        gunicorn.call_once_booted(
-            worker, lambda: on_worker(None if is_wsgi else lambda: True)
-        )
+        gunicorn.call_once_booted(worker, on_worker)
     elif uwsgi.find_worker() == 0:
         uwsgi.call_in_workers(on_worker)
     elif apache.is_mod_wsgi():
@@ -185,7 +173,7 @@ def watch_server(on_worker: Callable[[IsServing], None], *, is_forked: bool) -> 
 
 def _may_become_worker(calls: Stack, *, is_forked: bool) -> bool:
     by_port = has_network_settings()
-    if not by_port and _SERVERS.isdisjoint(sys.modules):
+    if not by_port and sys.modules.keys().isdisjoint(_SERVERS):
         return False
     is_main = threading.current_thread() is threading.main_thread()
     if not is_main or is_in(calls, "celery."):
@@ -214,20 +202,33 @@ def warn_of_late_start() -> None:
     warn_of_abrupt_stop()
 
 
-def warn_of_abrupt_stop() -> None:
-    """Warn if SIGTERM would not make this worker exit normally."""
-    if uwsgi.find_worker():
-        uwsgi.warn_of_reload_on_sigterm()
-    elif _may_lack_handler() and not is_sigterm_handled():
+def warn_of_abrupt_stop(remedy: str | None = None) -> None:
+    """Name the option that could keep this process from handing the entries over."""
+    if remedy := remedy or _find_remedy():
         warn_once(
-            "This server does not handle SIGTERM, which will end it before it has "
-            "handed this host's entries over. Call signal.signal(signal.SIGTERM, "
-            "lambda *_: sys.exit()) before it starts serving."
+            "A stop of this server can end it before it has handed this host's entries "
+            f"over. {remedy}."
         )
 
 
-def _may_lack_handler() -> bool:
-    """Return whether the server is waitress, or one that listens and is not known."""
+def _find_remedy() -> str | None:
+    if number := uwsgi.find_worker():
+        return uwsgi.find_remedy() if number == 1 else None
+    # Granian's workers are spawned with its command line, but do not get this setting.
+    options = [
+        *sys.argv,
+        "--kill-timeout",
+        os.getenv("GRANIAN_WORKERS_KILL_TIMEOUT", ""),
+    ]
+    if "granian" in sys.modules and re.search(
+        r"-kill-timeout.\ds?\b", " ".join(options)
+    ):
+        return "Give Granian a --workers-kill-timeout of at least 10 seconds"
     calls = list_main_calls()
     is_known = gunicorn.find_worker(calls) or is_in(calls, *_PHASES[_Phase.SERVING])
-    return is_in(calls, "waitress.") or (not is_known and is_listening())
+    may_lack_handler = is_in(calls, "waitress.") or (not is_known and is_listening())
+    if may_lack_handler and not is_sigterm_handled():
+        return (
+            "Call signal.signal(signal.SIGTERM, lambda *_: sys.exit()) before it serves"
+        )
+    return gunicorn.find_remedy()
