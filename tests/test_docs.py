@@ -29,7 +29,7 @@ DOCUMENTS = [
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 OUTPUT = re.compile(r"^ *print\(.*\)  # (.*)$|  # prints: (.*)$", re.MULTILINE)
 CHECKS = {
-    "kubernetes.md": """
+    "deploy.md": """
 from django.conf import settings
 settings.configure()
 meshcache.node().wait_ready()

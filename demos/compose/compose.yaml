@@ -4,7 +4,7 @@ x-app: &app
   build:
     context: ../..
     dockerfile: demos/compose/Dockerfile
-  stop_grace_period: 40s
+  stop_grace_period: 60s
   environment:
     MESHCACHE_CLUSTER: shop
     MESHCACHE_RUNTIME_DIR: /cache
