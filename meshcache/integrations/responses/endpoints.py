@@ -11,6 +11,7 @@ from threading import BoundedSemaphore
 from typing import Any, Final, ParamSpec, TypeVar, cast, final
 from weakref import WeakSet
 
+from meshcache.codec.readings import Reading
 from meshcache.errors import ConfigError
 from meshcache.integrations.responses.exchange import (
     Exchange,
@@ -194,7 +195,7 @@ class _Endpoint:
             if identity is None:
                 exchange.status.detail = "key"
                 return None
-            user = encode_briefly(identity)
+            user = encode_briefly(identity, Reading())
         return Permit(self._ttl, user, self._build_headers(private=bool(user or guard)))
 
     def _build_headers(self, *, private: bool) -> Headers:
