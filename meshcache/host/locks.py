@@ -6,6 +6,7 @@ file once and keeps it open.
 
     4         the shared part
     5         the gate: held to create, remove, open or leave the store
+    6         held to resize the store
     64 on     the segments; each replacement of a segment takes another byte
     4096 on   one byte for each process that uses the store
 """
@@ -34,6 +35,7 @@ else:
 
 SHARED: Final = 4
 GATE: Final = 5
+RESIZE: Final = 6
 SEGMENTS_AT: Final = 64
 PROCESSES_AT: Final = 4096
 

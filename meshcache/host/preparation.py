@@ -33,7 +33,7 @@ from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import make_reserver, read_boot_id
 from meshcache.host.seals import Seal, break_seal, is_unchanged, list_segment_files
 from meshcache.host.upgrade import DAMAGED
-from meshcache.store.accounts import count_application_entries
+from meshcache.store.accounts import Worth, count_application_entries
 from meshcache.store.blocks import Selection
 from meshcache.store.changes import Clock
 from meshcache.store.counters import Counted
@@ -53,6 +53,7 @@ from meshcache.store.layout import (
     shared_bytes,
 )
 from meshcache.store.partitions import State, pack
+from meshcache.store.policy import RANKS
 from meshcache.store.recovery.restart import can_restart
 from meshcache.store.reservation import grow
 from meshcache.store.segment import format_segment
@@ -61,6 +62,7 @@ from meshcache.store.store import Store
 from meshcache.store.stream import apply_blocks
 
 _STEP_BYTES: Final = 1 << 20
+_IS_KEPT: Final = bytes(rank >= RANKS * Worth.RESERVED for rank in range(256))
 
 OpenStore: TypeAlias = Callable[[mmap, list[mmap], Path | None], Store]
 """Opens a store that no other process can reach. With its folder, it can grow."""
@@ -232,18 +234,25 @@ def _prepare_target(old: Store, new: Store) -> None:
 def _copy_entries(
     old: Store, files: Sequence[BinaryIO], new: Store, shift: float, end: float
 ) -> tuple[int, int]:
-    """Return how many live entries were read, and for how many there was no time."""
+    """Return how many live entries were read, and for how many there was no time.
+
+    Locks and reserved entries come first, and are copied however long that takes.
+    """
     clock, read, unread = Clock(monotonic(), time_ns()), 0, 0
     owned = pack(p for p, word in enumerate(old.shared.floors) if word < COPY)
     selection = Selection(owned, clock.now + shift, _STEP_BYTES)
     for segment, header, file in zip(old.segments, old.headers, files, strict=True):
-        slot, slots, left = 0, Layout.of(header).slots, _count_entries(header)
+        slots, left = Layout.of(header).slots, _count_entries(header)
         if shift:
             _read_ahead(file, header, end)
-        while slot < slots and monotonic() < end:
-            slot, block, records, _ = segment.read_snapshot(selection, slot, b"", 0)
-            list(apply_blocks(new, [block], State.HELD, clock))  # No lock is contended.
-            read, left = read + records, left - records
+        kept = segment.rank_slots(selection.now).translate(_IS_KEPT)
+        for is_kept in (True, False):
+            slot = 0 if is_kept in kept else slots
+            while slot < slots and (is_kept or monotonic() < end):
+                step = selection, slot, kept, is_kept
+                slot, block, records, _ = segment.read_snapshot(*step)
+                list(apply_blocks(new, [block], State.HELD, clock))  # No lock is taken.
+                read, left = read + records, left - records
         unread += left if slot < slots else 0
         file.truncate(PAGE)
     for header in new.headers:  # These are no sign of a store that is too small.

@@ -12,6 +12,7 @@ from meshcache.config.units import show_size
 from meshcache.host.memory import make_reserver
 from meshcache.host.stores import StoreHandle
 from meshcache.logs import Logger
+from meshcache.store.accounts import hash_cache
 from meshcache.store.counters import Counted
 from meshcache.store.displaced import count_displaced, count_evictions, take_displaced
 from meshcache.store.entries import Entries
@@ -34,19 +35,25 @@ EVICTED_PART: Final = 10
 WARNING_INTERVAL: Final = 86_400
 
 _WINDOW_END, _EVICTED_BEFORE, _QUIET_UNTIL = range(3)
+_REPORTED, _NEXT_REPORT = range(2)
 
 _log = Logger("meshcache.store", defer=True)
 
 
 def manage_memory(handle: StoreHandle) -> None:
-    """Renew reservations, lift caps, and warn of a full store. Call it regularly."""
+    """Renew reservations, lift caps, settle clears, and warn of a full store."""
     store = handle.store
     renew_reservations(store, monotonic())
     lift_caps(handle)
+    if store.shared.cleared.should_settle:  # Otherwise an invalidation would have to.
+        with suppress(LockUnavailable):
+            for pause in store.settle_clears():
+                time.sleep(pause)
     # An observer, which asks for no memory, leaves the warning to the application.
     if handle.path is None or store.shared.processes[4 * (store.me & 0xFFFF) + 1]:
         warn_if_displaced(store, monotonic())
         warn_if_too_small(store, monotonic())
+        warn_if_reserved_evicted(store, monotonic())
 
 
 def warn_if_displaced(store: Store, now: float) -> None:
@@ -84,6 +91,28 @@ def warn_if_too_small(store: Store, now: float) -> None:
         "at most once a day.",
         recent,
         max(usage, key=lambda name: usage[name].evictions, default=""),
+        show_size(store.shared.max_bytes),
+    )
+
+
+def warn_if_reserved_evicted(store: Store, now: float) -> None:
+    """Warn, at most once an hour for the host, if reserved entries were evicted."""
+    state, second = store.shared.words[SharedHeader.RESERVED_LOSS :], int(max(now, 0))
+    evicted = sum(h[Words.COUNTERS + Counted.RESERVED] for h in store.headers)
+    state[_REPORTED] = min(state[_REPORTED], evicted)  # A resize resets the counters.
+    if evicted == state[_REPORTED] or second < state[_NEXT_REPORT]:
+        return
+    count, state[_REPORTED] = evicted - state[_REPORTED], evicted
+    state[_NEXT_REPORT] = second + WINDOW_SECONDS
+    reserving, usage = store.shared.reservations[::3].tolist(), store.usage()
+    names = (name for name in usage if hash_cache(name.encode()) in reserving)
+    _log.warning(
+        "This host has evicted %d live entries of caches that reserve memory, most of "
+        "them from %r. Raise that cache's reserve=, and keep max_bytes (now %s) at "
+        "twice all reservations or more. If its entries are under 250 bytes, raising "
+        "max_bytes alone may be enough. This is logged at most once an hour.",
+        count,
+        max(names, key=lambda name: usage[name].evictions, default=""),
         show_size(store.shared.max_bytes),
     )
 

@@ -14,7 +14,10 @@ from typing import Final, final
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.config.timers import LOADING_TIMEOUT
 from meshcache.engine.cluster.cluster import is_dispensable
-from meshcache.engine.replication.progress import count_owned_entries
+from meshcache.engine.replication.progress import (
+    count_entries_left,
+    count_owned_entries,
+)
 from meshcache.host import lingering
 from meshcache.lifecycle.shutdown import (
     Expect,
@@ -198,10 +201,9 @@ class Drainer:
     def _warn_of_lost_entries(self, machine: Shutdown, seconds: float) -> None:
         ledger = self._runtime.recovery.ledger
         entries = ledger.unsent_entries
-        if machine.partitions_left:
-            store = self._runtime.store
-            # Those that were cut may be among them.
-            entries = max(entries, store.discount_entries(count_owned_entries(store)))
+        if left := machine.partitions_left:  # Some of these were cut too.
+            entries -= entries * left // max(ledger.cut_partitions, left)
+            entries += count_entries_left(self._runtime.store, monotonic())
         if ledger.cut_partitions or machine.outcome is Outcome.TIMED_OUT:
             advice = (
                 "Give the stop more time, with the timeout of stop() or of gunicorn, "
@@ -219,8 +221,7 @@ class Drainer:
     def _warn_of_stranded_entries(self) -> None:
         runtime = self._runtime
         is_clustered = runtime.config.seeds or runtime.has_met_host
-        entries = runtime.store.discount_entries(count_owned_entries(runtime.store))
-        if is_clustered and entries:
+        if is_clustered and (entries := count_entries_left(runtime.store, monotonic())):
             _log.warning(
                 "This host is stopping with about %d entries, and no other host is "
                 "there to take them over. They are lost unless it restarts with the "

@@ -6,6 +6,8 @@
 
 enum { ACCOUNT_PROBES = 32, NAME_BYTES = 8 * (ACCOUNT_WORDS - ACCOUNT_NAME) };
 #define PINNED_CACHE "meshcache.locks"
+#define HAS_RESERVATION (1ULL << 62)
+#define KEEPS_ALL (1ULL << 61)
 
 static inline uint32_t *
 expiries_at(const entries *self, uint64_t row)
@@ -27,29 +29,50 @@ open_account(entries *self, const uint8_t *key, size_t length)
     uint64_t hashed = xxh3(name, size) | 1;
     uint32_t rows = (uint32_t)(self->account_rows - ACCOUNT_FIRST);
     uint64_t vacant = 0;
+    uint64_t smallest = 0;
+    uint64_t least = UINT64_MAX;
     for (uint32_t step = 0; step < ACCOUNT_PROBES; step++) {
         uint64_t row = ACCOUNT_FIRST + ((uint32_t)(hashed >> 48) + step) % rows;
         const uint64_t *account = self->accounts + row * ACCOUNT_WORDS;
         if (account[ACCOUNT_HASH] == hashed)
             return row;
-        if (!account[ACCOUNT_HASH] || (!vacant && !account[ACCOUNT_ENTRIES]))
+        if (!account[ACCOUNT_HASH]) {
             vacant = row;
-        if (!account[ACCOUNT_HASH])
             break;
+        }
+        if (vacant || account[ACCOUNT_KEPT] & HAS_RESERVATION)
+            continue;
+        if (!account[ACCOUNT_ENTRIES])
+            vacant = row;
+        else if (account[ACCOUNT_BYTES] < least) {
+            smallest = row;
+            least = account[ACCOUNT_BYTES];
+        }
     }
-    if (vacant) {
-        uint64_t *account = self->accounts + vacant * ACCOUNT_WORDS;
-        self->accounts[ACCOUNT_OTHER * ACCOUNT_WORDS + ACCOUNT_EVICTIONS] +=
-            account[ACCOUNT_EVICTIONS];
-        *expiries_at(self, ACCOUNT_OTHER) += *expiries_at(self, vacant);
-        *expiries_at(self, vacant) = 0;
-        memset(account, 0, ACCOUNT_WORDS * sizeof *account);
-        memcpy(account + ACCOUNT_NAME, name, smaller(size, NAME_BYTES));
-        const uint8_t *bar = memchr(name, '|', size);
-        account[ACCOUNT_CACHE] = xxh3(name, bar ? (size_t)(bar - name) : size) | 1;
-        store(account + ACCOUNT_HASH, hashed);
+    const uint8_t *bar = memchr(name, '|', size);
+    uint64_t cache = bar ? xxh3(name, (size_t)(bar - name)) | 1 : hashed;
+    int is_reserving = 0;
+    for (size_t each = 0; each < RESERVATIONS; each++)
+        is_reserving |= self->shared[SHARED_RESERVATIONS + 3 * each] == cache;
+    uint64_t row = vacant || !is_reserving ? vacant : smallest;
+    if (!row)
+        return ACCOUNT_OTHER;
+    uint64_t *account = self->accounts + row * ACCOUNT_WORDS;
+    uint64_t *other = self->accounts + (size_t)ACCOUNT_OTHER * ACCOUNT_WORDS;
+    other[ACCOUNT_EVICTIONS] += account[ACCOUNT_EVICTIONS];
+    *expiries_at(self, ACCOUNT_OTHER) += *expiries_at(self, row);
+    *expiries_at(self, row) = 0;
+    size_t first = vacant ? ACCOUNT_HASH : ACCOUNT_EVICTIONS;
+    memset(account + first, 0, (ACCOUNT_WORDS - first) * sizeof *account);
+    memcpy(account + ACCOUNT_NAME, name, smaller(size, NAME_BYTES));
+    account[ACCOUNT_CACHE] = cache;
+    if (is_reserving) {
+        account[ACCOUNT_KEPT] = HAS_RESERVATION | KEEPS_ALL;
+        if (!vacant || other[ACCOUNT_ENTRIES])
+            self->words[WORD_RECOUNT_AT] = 0;
     }
-    return vacant ? vacant : ACCOUNT_OTHER;
+    store(account + ACCOUNT_HASH, hashed);
+    return row;
 }
 
 static inline uint64_t

@@ -98,8 +98,8 @@ block_add(block_writer *block, uint64_t offset)
         entry.expires > block->now &&
         entries_counts(source, entry.version, key, length, floor, entry.value, entry.size) &&
         !(slot < 0 && key[0] == VARIANT) &&
-        !(count_tags(entry.value, entry.size) &&
-          (slot < 0 || forgotten != load(source->shared + SHARED_FORGOTTEN)));
+        !((slot < 0 || forgotten != load(source->shared + SHARED_FORGOTTEN)) &&
+          (count_tags(entry.value, entry.size) || covers_key(source, entry.version, key, length)));
     if (!live && !block->flags)
         return 0;
     block_header header = {(uint8_t)block->flags, 0, (uint16_t)length, 0, entry.version, 0.0};

@@ -48,6 +48,8 @@ enum { SHARED_TAG_MOVES = 10, SHARED_WATCHED = 13, SHARED_COPIER = 16 };
 enum { SHARED_UNSENT = 32, UNSENT_COUNTS = 256 };
 enum { SHARED_SEGMENTS = 112, SHARED_TAG_ROWS, SHARED_TAG_SLOTS = 115 };
 enum { SHARED_TAG_EPOCH = 120, SHARED_FORGOTTEN, SHARED_UNSCRUBBED };
+enum { SHARED_TAG_COUNT = 124, SHARED_CLEAR_MOVES = 7 };
+enum { SHARED_OWN_MOVES = 460, SHARED_FOREIGN_BOUND, SHARED_EXACT_UNTIL };
 enum { SHARED_RESERVATIONS = 256, RESERVATIONS = 64 };
 enum {
     WORD_SETS = 1,
@@ -76,6 +78,9 @@ enum {
     WORD_BONUS = 44,
     WORD_EVICTED = 45,
     WORD_RETURNED = 47,
+    WORD_RECOUNT_AT = 49,
+    WORD_LOCKS_RECOUNT_AT,
+    WORD_RESERVED_ENTRIES,
     WORD_USED_SETS = 56,
     WORD_TICK,
     WORD_INDEX_END,
@@ -88,7 +93,7 @@ enum {
     WORD_MISSES = 256,
 };
 enum { HEAD, TAIL, SIZE, ROOM };
-enum { ENTRIES, DEAD, UNEXPIRED, CONFLICTS, GHOSTS, PROMOTED, REINSERTED, RESETS };
+enum { ENTRIES, DEAD, UNEXPIRED, CONFLICTS, GHOSTS, PROMOTED, REINSERTED, RESETS, RESERVED };
 
 /* As store/entries.py and store/record.py have them. */
 enum {
@@ -204,23 +209,6 @@ written_over(const uint64_t *slots, uint64_t count, uint64_t version, uint64_t n
            version < load(slots + (name >> 32 & (count - 1)));
 }
 
-/* Whether the cache of a key was cleared at VERSION or later. */
-static int
-covers_key(const entries *self, uint64_t version, const uint8_t *key, size_t length)
-{
-    if (version >= load(self->shared + SHARED_CLEARED))
-        return 0;
-    size_t skipped = variant_of(key, length);
-    key += skipped;
-    length -= skipped;
-    const uint8_t *end = length ? memchr(key, 0, length) : NULL;
-    size_t cache = end ? (size_t)(end - key) : length;
-    const uint8_t *bar = cache ? memchr(key, '|', cache) : NULL;
-    return written_over(self->marks, MARKS, version, xxh3(key, cache)) ||
-           (bar &&
-            written_over(self->marks, MARKS, version, xxh3(key, (size_t)(bar - key))));
-}
-
 /* Whether one of the two exact tables has TAG with a bound above VERSION. */
 static int
 recently_marked(const entries *self, uint64_t version, uint64_t tag)
@@ -236,6 +224,61 @@ recently_marked(const entries *self, uint64_t version, uint64_t tag)
                 break;
         }
     return 0;
+}
+
+#define CLEAR_SALT 0x9E3779B97F4A7C15ULL
+
+/* Whether the exact table has every clear that is not settled, and will until so many
+ * QUARTERS of its current half are used; see store/clears.py. */
+static int
+clears_are_exact(const entries *self, uint64_t quarters)
+{
+    if ((load(self->shared + SHARED_CLEAR_MOVES) & ~1ULL) > load(self->shared + SHARED_OWN_MOVES))
+        return 0;
+    uint64_t until = load(self->shared + SHARED_EXACT_UNTIL);
+    int is_ending = 4 * load(self->shared + SHARED_TAG_COUNT) >= quarters * (self->tag_rows / 2);
+    return !until || load(self->shared + SHARED_TAG_EPOCH) + 1 + is_ending < until;
+}
+
+static int
+covers_name(const entries *self, uint64_t version, uint64_t name, int is_stored)
+{
+    return written_over(self->marks, MARKS, version, name) &&
+           (!is_stored || recently_marked(self, version, name ^ CLEAR_SALT) ||
+            !clears_are_exact(self, 4));
+}
+
+static int
+covers_cache(const entries *self, uint64_t version, const uint8_t *key, size_t length,
+             int is_stored)
+{
+    if (version >= load(self->shared + SHARED_CLEARED))
+        return 0;
+    size_t skipped = variant_of(key, length);
+    key += skipped;
+    length -= skipped;
+    const uint8_t *end = length ? memchr(key, 0, length) : NULL;
+    size_t cache = end ? (size_t)(end - key) : length;
+    const uint8_t *bar = cache ? memchr(key, '|', cache) : NULL;
+    return covers_name(self, version, xxh3(key, cache), is_stored) ||
+           (bar && covers_name(self, version, xxh3(key, (size_t)(bar - key)), is_stored));
+}
+
+/* Whether the cache of a key was cleared at VERSION or later. */
+static int
+covers_key(const entries *self, uint64_t version, const uint8_t *key, size_t length)
+{
+    return covers_cache(self, version, key, length, 0);
+}
+
+/* Whether a settled clear may cover an entry whose sender knew those before SENT. */
+static int
+covers_arrival(const entries *self, uint64_t version, uint64_t sent, const uint8_t *key,
+               size_t length)
+{
+    if (version < load(self->shared + SHARED_FOREIGN_BOUND))
+        return covers_key(self, version, key, length);
+    return sent < load(self->shared + SHARED_FORGOTTEN) && covers_key(self, sent, key, length);
 }
 
 /* Below the version in the shared word HORIZON, the sketch alone decides. */
@@ -294,7 +337,7 @@ entries_counts(const entries *self, uint64_t version, const uint8_t *key, size_t
         return 0;
     if (version >= load(self->shared + SHARED_VOID))
         return 1;
-    return !covers_key(self, version, key, length) &&
+    return !covers_cache(self, version, key, length, 1) &&
            !covers_tags(self, version, value, size, SHARED_UNSCRUBBED);
 }
 

@@ -10,6 +10,7 @@ enum {
     GARBAGE_PART = 16,
     PINNED_PART = 16,
     PINNED_BYTES_MAX = 1 << 20,
+    RECOUNTED_PER_MS = 1000,
     MOVE_COST = 4096,
     BUDGET_MIN = 512 * MOVE_COST,
     BUDGET_MAX = 2048 * MOVE_COST,
@@ -24,7 +25,7 @@ enum {
     VACATE_PACE = 8,
 };
 
-#define UNPROTECTED (1ULL << 32) /* More than any score. */
+#define WORTH_STEP (1ULL << 32) /* More than any score. */
 
 /* An entry that is about to be stored. */
 typedef struct {
@@ -37,16 +38,10 @@ typedef struct {
     PyObject *parts;
 } request;
 
-static inline int
-is_pinned_at(const entries *self, uint64_t offset)
+static inline unsigned
+judge_slot(const entries *self, size_t slot)
 {
-    return account_of(meta_at(self, offset)) == ACCOUNT_PINNED;
-}
-
-static inline int
-is_protected_at(const entries *self, uint64_t offset)
-{
-    return is_protected(self, meta_at(self, offset));
+    return judge_entry(self, meta_at(self, self->index[slot].offset));
 }
 
 static inline void
@@ -57,22 +52,42 @@ refresh_survey(entries *self, double now)
 }
 
 static void
+count_eviction(entries *self, uint64_t meta)
+{
+    entries_count(self, UNEXPIRED, 1);
+    entries_count(self, RESERVED, has_reservation(self, meta));
+    account_at(self, meta)[ACCOUNT_EVICTIONS]++;
+    account_at(self, meta)[ACCOUNT_WRITTEN] |= 1;
+}
+
+static void
 evict_slot(entries *self, size_t slot)
 {
-    if ((int64_t)slot == self->replaced) {
-        entries_unlink(self, slot, 0);
-        return;
+    if ((int64_t)slot != self->replaced) {
+        count_eviction(self, meta_at(self, self->index[slot].offset));
+        self->words[WORD_EVICTED + (self->index[slot].use > AGE_MAX)] += EVENT_WEIGHT;
     }
-    entries_count(self, UNEXPIRED, 1);
-    account_at(self, meta_at(self, self->index[slot].offset))[ACCOUNT_EVICTIONS]++;
-    account_at(self, meta_at(self, self->index[slot].offset))[ACCOUNT_WRITTEN] |= 1;
-    self->words[WORD_EVICTED + (self->index[slot].use > AGE_MAX)] += EVENT_WEIGHT;
     entries_unlink(self, slot, 0);
 }
 
-/* Empty one slot of the full set that starts at FIRST; -1 if all are pinned. */
+/* Evict a new entry that has got no slot. */
+static void
+evict_unlinked(entries *self, uint32_t offset)
+{
+    uint64_t meta = meta_at(self, offset);
+    entries_forget(self, offset);
+    if (offset >= ring_first(self, MAIN))
+        self->words[WORD_GARBAGE] += extent(meta);
+    if (account_of(meta) != ACCOUNT_INTERNAL) {
+        entries_count(self, CONFLICTS, 1);
+        count_eviction(self, meta);
+    }
+}
+
+/* Empty the least valuable slot of the full set that starts at FIRST; -1 if a key that has
+ * META may displace none. */
 static int64_t
-vacate_slot(entries *self, size_t first, double now)
+vacate_slot(entries *self, size_t first, uint64_t meta, double now)
 {
     int64_t victim = -1;
     uint64_t highest = 0;
@@ -84,27 +99,29 @@ vacate_slot(entries *self, size_t first, double now)
             entries_free(self, slot);
             return (int64_t)slot;
         }
-        uint64_t score = policy_score(self, self->index[slot].use, 0) + 1;
-        score += is_protected_at(self, self->index[slot].offset) ? 0 : UNPROTECTED;
-        if (score > highest && !is_pinned_at(self, self->index[slot].offset)) {
+        unsigned worth = judge_slot(self, slot);
+        uint64_t score = policy_score(self, self->index[slot].use, 0);
+        score += (WORTH_LOCK - worth) * WORTH_STEP;
+        if (worth < WORTH_LOCK && score > highest) {
             highest = score;
             victim = (int64_t)slot;
         }
     }
-    if (victim >= 0) {
-        entries_count(self, CONFLICTS, 1);
-        evict_slot(self, (size_t)victim);
-    }
+    if (victim < 0 || (judge_entry(self, meta) < WORTH_RESERVED &&
+                       judge_slot(self, (size_t)victim) >= WORTH_RESERVED))
+        return -1;
+    entries_count(self, CONFLICTS, 1);
+    evict_slot(self, (size_t)victim);
     return victim;
 }
 
 /* A slot for a new key: an unused one, else the oldest ghost's, else an entry's. */
 static int64_t
-claim_slot(entries *self, uint64_t hashed, double now)
+claim_slot(entries *self, uint64_t hashed, uint64_t meta, double now)
 {
     size_t first = first_slot(self, hashed);
     int64_t best = find_free_slot(self, first);
-    return best < 0 ? vacate_slot(self, first, now) : best;
+    return best < 0 ? vacate_slot(self, first, meta, now) : best;
 }
 
 static inline uint64_t
@@ -253,8 +270,21 @@ compact_ahead(entries *self, uint64_t wanted, double now)
     return code;
 }
 
+/* Whether the entry in SLOT stays after the tail has made so many LAPS in vain for an entry
+ * that has META. */
+static inline int
+outranks(const entries *self, size_t slot, uint64_t meta, uint64_t laps)
+{
+    unsigned worth = judge_slot(self, slot);
+    const uint64_t *account = account_at(self, meta_at(self, self->index[slot].offset));
+    if (worth == WORTH_RESERVED && account_of(meta) != ACCOUNT_PINNED &&
+        account[ACCOUNT_CACHE] != account_at(self, meta)[ACCOUNT_CACHE])
+        return 1;
+    return worth == WORTH_LOCK || (worth > WORTH_REST && worth >= laps);
+}
+
 static int
-make_main_room(entries *self, uint64_t wanted, double now)
+make_main_room(entries *self, uint64_t meta, uint64_t wanted, double now)
 {
     uint64_t *words = self->words;
     uint64_t start = words[MAIN + TAIL];
@@ -270,10 +300,8 @@ make_main_room(entries *self, uint64_t wanted, double now)
         int affordable = self->budget > 0 && words[MAIN + TAIL] < start + words[MAIN + SIZE];
         int valuable = is_compacting(self) ||
                        policy_score(self, self->index[slot].use, 0) < words[WORD_THRESHOLD];
-        uint32_t offset = self->index[slot].offset;
-        int spares = words[MAIN + TAIL] < start + 2 * words[MAIN + SIZE];
-        int is_kept = is_pinned_at(self, offset) || (spares && is_protected_at(self, offset));
-        if (!(affordable && valuable) && !is_kept) {
+        if (!(affordable && valuable) &&
+            !outranks(self, (size_t)slot, meta, (words[MAIN + TAIL] - start) / words[MAIN + SIZE])) {
             evict_tail(self, MAIN, (size_t)slot, size);
             continue;
         }
@@ -293,8 +321,7 @@ is_admitted(entries *self, size_t slot, uint64_t size, double now)
     refresh_survey(self, now);
     unsigned use = self->index[slot].use;
     uint64_t threshold = self->words[WORD_THRESHOLD];
-    return !threshold || is_compacting(self) || is_pinned_at(self, self->index[slot].offset) ||
-           is_protected_at(self, self->index[slot].offset) ||
+    return !threshold || is_compacting(self) || judge_slot(self, slot) > WORTH_REST ||
            policy_score(self, use, SURVEY_TICKS) <= threshold;
 }
 
@@ -303,7 +330,9 @@ static int
 promote_entry(entries *self, size_t slot, double now)
 {
     uint64_t size = extent(meta_at(self, self->index[slot].offset));
-    int code = is_admitted(self, slot, size, now) ? make_main_room(self, size, now) : TOO_LARGE;
+    int code = TOO_LARGE;
+    if (is_admitted(self, slot, size, now))
+        code = make_main_room(self, meta_at(self, self->index[slot].offset), size, now);
     if (code >= RESERVE)
         return code;
     if (!self->index[slot].offset)
@@ -373,7 +402,7 @@ grow_index(entries *self, double now)
 }
 
 static int
-make_room(entries *self, int ring, uint64_t size, double now)
+make_room(entries *self, int ring, uint64_t meta, uint64_t size, double now)
 {
     uint64_t least = self->words[MAIN + SIZE] / SURVEY_PART / SURVEY_WRITES;
     self->words[WORD_SURVEY_CREDIT] += size > least ? size : least;
@@ -381,7 +410,8 @@ make_room(entries *self, int ring, uint64_t size, double now)
     int code = compact_ahead(self, size, now);
     if (code)
         return code;
-    return ring == SMALL ? make_small_room(self, size, now) : make_main_room(self, size, now);
+    return ring == SMALL ? make_small_room(self, size, now)
+                         : make_main_room(self, meta, size, now);
 }
 
 /* Whether a pinned entry of SIZE bytes may replace the one at OFFSET (0 for none). */
@@ -394,10 +424,30 @@ fits_pinned(entries *self, uint32_t offset, uint64_t size, int merged, double no
         subtract(&size, extent(meta_at(self, offset)));
         merged = 1;
     }
-    limit *= merged ? 4 : 1;
-    if (size && *used + size > limit)
-        scan_survey(self, now);
-    return !size || *used + size <= limit;
+    uint64_t most = merged ? 4 * limit : limit + limit / 4;
+    if (size && *used + size > most) {
+        uint64_t now_ms = now > 0 ? (uint64_t)(fmin(now, (double)(1ULL << 40)) * 1000) : 0;
+        uint64_t pause = self->words[COUNTERS + ENTRIES] / RECOUNTED_PER_MS;
+        uint64_t ahead = self->words[WORD_LOCKS_RECOUNT_AT] - now_ms;
+        if (!ahead || ahead > pause + 1) {
+            scan_recount(self, now);
+            self->words[WORD_LOCKS_RECOUNT_AT] = *used > limit ? now_ms + pause + 1 : 0;
+        }
+    }
+    return !size || *used + size <= most;
+}
+
+/* Whether a large entry leaves room for those that it may not displace. */
+static int
+fits_beside_reserved(entries *self, uint64_t meta, uint64_t size, double now)
+{
+    uint64_t room = self->words[MAIN + SIZE] - ring_slack(self, MAIN);
+    if (size > room)
+        return 0;
+    if (sum_kept_from(self, meta) <= room - size)
+        return 1;
+    scan_recount(self, now);
+    return sum_kept_from(self, meta) <= room - size;
 }
 
 /* The use of a key that is stored, given its SLOT (-1 for none) and OFFSET. */
@@ -487,11 +537,14 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
     self->replaced = slot;
     if (row == ACCOUNT_PINNED && !fits_pinned(self, offset, size, origin != FROM_WRITER, of->now))
         return TOO_LARGE;
+    uint64_t meta = row << ACCOUNT_SHIFT;
+    if (is_large(self, size) && !fits_beside_reserved(self, meta, size, of->now))
+        return TOO_LARGE;
     int ring = waiting ? MAIN : choose_ring(self, size, origin);
     if (origin == FROM_SNAPSHOT)
         policy_set_strict(self, 1);
     uint64_t sets = self->words[WORD_USED_SETS];
-    int code = make_room(self, ring, size, of->now);
+    int code = make_room(self, ring, meta, size, of->now);
     if (code)
         return code;
     if (sets != self->words[WORD_USED_SETS]) {
@@ -502,15 +555,19 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
         advance_clock(self, size);
     uint16_t use = choose_use(self, of->hashed, slot, offset);
     if (slot < 0)
-        slot = claim_slot(self, of->hashed, of->now);
-    if (slot < 0)
+        slot = claim_slot(self, of->hashed, meta, of->now);
+    if (slot < 0 && row == ACCOUNT_PINNED)
         return TOO_LARGE;
-    uint32_t old = self->index[slot].offset;
+    uint32_t old = slot < 0 ? 0 : self->index[slot].offset;
     count_if_expired(self, old, of->now);
-    uint32_t placed = append_record(self, ring, of, version, row << ACCOUNT_SHIFT);
+    uint32_t placed = append_record(self, ring, of, version, meta);
     if (ring == MAIN && origin < FROM_BACKLOG)
         store(self->words + WORD_MAIN_LOGGED, self->words[MAIN + HEAD]);
     self->accounts[row * ACCOUNT_WORDS + ACCOUNT_WRITTEN] = 2 * second_of(of->now);
+    if (slot < 0) {
+        evict_unlinked(self, placed);
+        return 0;
+    }
     if (count_tags(of->value, of->valued))
         self->tagged[slot / 8] |= (uint8_t)(1U << slot % 8);
     __atomic_store_n(&self->index[slot].use, use, __ATOMIC_RELEASE);
@@ -521,6 +578,10 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
     else
         entries_count(self, ENTRIES, 1);
     count_entry(self, meta_at(self, placed));
+    if (has_reservation(self, meta)) {
+        self->words[WORD_RESERVED_ENTRIES] += !offset;
+        self->words[WORD_SURVEY_CREDIT] += size;
+    }
     if (evictions != self->words[COUNTERS + UNEXPIRED])
         merge_sets(self, size, of->now);
     return 0;

@@ -22,7 +22,8 @@ enum { OUTBOX_LAST_ID = 12, OUTBOX_HEADER_BYTES = 128 };
 enum { OUTBOX_HEAD, OUTBOX_TAIL, OUTBOX_RING_AT = 16 };
 
 /* As store/tags.py, store/maintenance.py and host/locks.py have them. */
-enum { SHARED_SEALED = SHARED_UNSCRUBBED + 1, SHARED_TAG_COUNT, SHARED_SCRUBBED };
+enum { SHARED_SEALED = SHARED_UNSCRUBBED + 1, SHARED_SCRUBBED = SHARED_TAG_COUNT + 1 };
+enum { EPOCHS_KEPT = 3, IN_DOUBT = 1 };
 enum { TAG_BATCH = 64, SHARED_LOCK_BYTE = 4 };
 
 /* A caller that has the GIL may be what the lock's holder waits for. */
@@ -175,6 +176,8 @@ tags_scrub(PyObject *segments, uint64_t count)
     const entries *first = &segment_at(segments, 0)->entries;
     uint64_t *shared = first->shared, epoch = load(shared + SHARED_TAG_EPOCH);
     uint64_t used = load(shared + SHARED_TAG_COUNT), capacity = first->tag_rows / 2;
+    if (!clears_are_exact(first, 3) && clears_are_exact(first, 4))
+        return 0; /* Python settles the clears first. */
     double share = (double)(used + count) / (double)capacity * 4 / 3;
     share = share < 1 ? share : 1.0;
     if ((share < 1 && used % TAG_BATCH + count < TAG_BATCH) ||
@@ -222,8 +225,22 @@ static void
 marks_clear(segment *any, const invalidation *of, uint64_t version)
 {
     entries *self = &any->entries;
+    uint64_t *shared = self->shared, name = xxh3(of->body, of->size);
+    if (shared[SHARED_CLEAR_MOVES] != shared[SHARED_OWN_MOVES]) {
+        uint64_t bound = shared[SHARED_FOREIGN_BOUND] + 1;
+        store(shared + SHARED_EXACT_UNTIL, IN_DOUBT);
+        store(shared + SHARED_FOREIGN_BOUND,
+              shared[SHARED_CLEARED] > bound ? shared[SHARED_CLEARED] : bound);
+        store(shared + SHARED_OWN_MOVES, shared[SHARED_CLEAR_MOVES]);
+    }
+    if (!shared[SHARED_EXACT_UNTIL])
+        store(shared + SHARED_EXACT_UNTIL, shared[SHARED_TAG_EPOCH] + EPOCHS_KEPT);
+    sketch_begin(shared + SHARED_TAGGED);
+    tags_record(self, name ^ CLEAR_SALT, version + 1);
+    sketch_end(shared + SHARED_TAGGED, shared, version + 1);
     sketch_begin(self->shared + SHARED_CLEARED);
-    sketch_record(self->marks, MARKS, xxh3(of->body, of->size), version + 1);
+    store(shared + SHARED_OWN_MOVES, shared[SHARED_CLEAR_MOVES] + 1);
+    sketch_record(self->marks, MARKS, name, version + 1);
     sketch_end(self->shared + SHARED_CLEARED, self->shared, version + 1);
     uint64_t reset = (uint32_t)xxh3((const uint8_t *)&version, sizeof version);
     fill_words(self->generations, PARTITIONS, version | CLEARING_GENERATION);
@@ -433,7 +450,7 @@ invalidator_apply(const invalidator *self, PyObject *segments, invalidation *of,
     segment *any = segment_at(segments, 0);
     int is_logged = of->progress != PROGRESS_NONE;
     if (!invalidator_accepts(self, &any->entries, of) ||
-        (of->scope == SCOPE_TAGS && !tags_scrub(segments, of->size / 8)) ||
+        !tags_scrub(segments, of->scope == SCOPE_TAGS ? of->size / 8 : 1) ||
         !invalidator_lock(self, any, tries))
         return 0;
     int is_done = segments_are_current(segments) &&

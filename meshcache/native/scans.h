@@ -7,7 +7,7 @@
 #include "shares.h"
 
 enum { SURVEY_ENTRIES = 64, SURVEY_SETS = 2048, EVICTABLE_PART = 12 };
-enum { SCAN_ENTRIES = 256, SCAN_SLOTS = 65536 };
+enum { SCAN_ENTRIES = 256, SCAN_SLOTS = 65536, RECOUNT_PART = 8, SLOTS_AHEAD = 128 };
 #define SURVEY_STRIDE 2654435761ULL
 
 typedef struct {
@@ -29,6 +29,59 @@ is_live_at(const entries *self, uint32_t offset, double now)
     uint64_t version = 0;
     size_t length = entries_key_at(self, offset, &key);
     return length && entries_lives(self, offset, key, length, hash_of(key, length), now, &version);
+}
+
+/* Start loading the record that a walk over USED slots will reach soon after SLOT. */
+static inline void
+prefetch_ahead(const entries *self, uint64_t slot, uint64_t used)
+{
+    uint32_t ahead = self->index[smaller(slot + SLOTS_AHEAD, used - 1)].offset;
+    const uint8_t *record = self->units + UNIT * (ahead < self->end ? (size_t)ahead : 0);
+    __builtin_prefetch(record);
+    __builtin_prefetch(record + FIXED - UNIT);
+}
+
+static inline uint64_t
+sum_heads(const entries *self)
+{
+    return self->words[SMALL + HEAD] + self->words[MAIN + HEAD];
+}
+
+/* Retire all dead locks and reserved entries, so that their accounts are exact. */
+static void
+scan_recount(entries *self, double now)
+{
+    uint64_t *words = self->words;
+    int is_sorting = !words[WORD_RECOUNT_AT];
+    words[WORD_RECOUNT_AT] = sum_heads(self) + words[MAIN + SIZE] / RECOUNT_PART;
+    uint64_t used = count_sets(self) * WAYS;
+    for (uint64_t slot = 0; slot < used; slot++) {
+        if (slot % SCAN_SLOTS == 0)
+            store(words + WORD_TURNS, words[WORD_TURNS] + 1);
+        prefetch_ahead(self, slot, used);
+        uint32_t offset = self->index[slot].offset;
+        uint64_t meta = offset && offset < self->end ? meta_at(self, offset) : RETIRED;
+        uint64_t row = account_of(meta);
+        if (meta & RETIRED || !(row == ACCOUNT_PINNED || has_reservation(self, meta) ||
+                                (is_sorting && row == ACCOUNT_OTHER)))
+            continue;
+        if (!is_live_at(self, offset, now)) {
+            count_if_expired(self, offset, now);
+            retire_entry(self, offset);
+            continue;
+        }
+        const uint8_t *key = NULL;
+        size_t length = is_sorting ? entries_key_at(self, offset, &key) : 0;
+        uint64_t proper = length ? open_account(self, key, length) : row;
+        if (proper != row) {
+            subtract(account_at(self, meta) + ACCOUNT_ENTRIES, 1);
+            subtract(account_at(self, meta) + ACCOUNT_BYTES, extent(meta));
+            meta ^= (row ^ proper) << ACCOUNT_SHIFT;
+            store((uint64_t *)(self->units + UNIT * (size_t)offset), meta);
+            count_entry(self, meta);
+        }
+    }
+    divide_memory(self, now, 1);
 }
 
 /* Insert ONE into the COUNT samples, which are sorted by falling score. */
@@ -97,7 +150,9 @@ scan_survey(entries *self, double now)
     uint64_t *words = self->words;
     uint64_t slots[SURVEY_ENTRIES + WAYS];
     sample samples[SURVEY_ENTRIES + WAYS];
-    divide_memory(self, now);
+    uint64_t ahead = words[WORD_RECOUNT_AT] - sum_heads(self);
+    if (divide_memory(self, now, 0) && (!ahead || ahead > words[MAIN + SIZE] / RECOUNT_PART))
+        scan_recount(self, now);
     size_t picked = pick_slots(self, slots);
     size_t count = 0;
     uint64_t retired = 0;
@@ -116,9 +171,9 @@ scan_survey(entries *self, double now)
             retired++;
             dead += size;
         }
-        else if (is_protected(self, meta))
-            kept += size;
-        else if (size && account_of(meta) != ACCOUNT_PINNED) {
+        else if (judge_entry(self, meta) > WORTH_REST)
+            kept += account_of(meta) == ACCOUNT_PINNED ? 0 : size;
+        else if (size) {
             sample one = {policy_score(self, self->index[slots[each]].use, 0), size};
             insert_sample(samples, count++, one);
             live += size;
@@ -194,10 +249,17 @@ sweep_slot(entries *self, uint64_t slot)
 {
     const uint8_t *key = NULL;
     size_t length = entries_key_at(self, self->index[slot].offset, &key);
-    if (!length || self->floors[hash_of(key, length) >> PARTITION_SHIFT] != UINT64_MAX)
+    if (!length)
         return 0;
-    entries_free(self, slot);
-    return 1;
+    if (self->floors[hash_of(key, length) >> PARTITION_SHIFT] == UINT64_MAX) {
+        entries_free(self, slot);
+        return 1;
+    }
+    uint64_t version = 0;
+    memcpy(&version, key - FIXED + STAMP_AT, sizeof version);
+    if (covers_cache(self, version, key, length, 1))
+        retire_entry(self, self->index[slot].offset);
+    return 0;
 }
 
 /* Remove entries of closed partitions from SLOT on; return the slot to continue at. */
@@ -207,6 +269,7 @@ scan_sweep(entries *self, uint64_t slot)
     uint64_t used = count_sets(self) * WAYS;
     uint64_t end = smaller(slot + SCAN_SLOTS, used);
     for (int checked = 0; slot < end; slot++) {
+        prefetch_ahead(self, slot, used);
         if (!self->index[slot].offset)
             continue;
         if (checked++ == SCAN_ENTRIES)

@@ -779,6 +779,8 @@ segment_merged(segment *self, const request *of, uint64_t version, int origin,
     int live = of->expires > of->now &&
                entries_counts(in, version, of->key, of->length, floor & ~FLAGS, of->value,
                               of->valued) &&
+               !covers_arrival(in, version, version > sent ? version : sent, of->key,
+                               of->length) &&
                !covers_tags(in, version > sent ? version : sent, of->value, of->valued,
                             SHARED_FORGOTTEN);
     if (!live && !copied)
@@ -820,6 +822,10 @@ segment_merge(PyObject *object, PyObject *const *given, Py_ssize_t count)
         return PyLong_FromLong(BUSY);
     return segment_left(self, segment_merged(self, &of, version, FROM_PEER, 0));
 }
+
+/* Defined in mirror.h and ranks.h. */
+static PyObject *segment_mirror(PyObject *object, PyObject *arguments);
+static PyObject *segment_rank_slots(PyObject *object, PyObject *given);
 
 /* Defined in blocks.h. */
 static PyObject *segment_read_snapshot(PyObject *object, PyObject *arguments);
@@ -1034,6 +1040,8 @@ static PyMethodDef segment_methods[] = {
     {"read_snapshot", segment_read_snapshot, METH_VARARGS, "Return a block of entries."},
     {"read_log", segment_read_log, METH_VARARGS, "Return a block of recent writes."},
     {"apply_block", segment_apply_block, METH_VARARGS, "Merge the records of a block."},
+    {"rank_slots", segment_rank_slots, METH_O, "Return what each entry is worth."},
+    {"mirror", segment_mirror, METH_VARARGS, "Copy entries from another segment."},
     {"sweep", segment_sweep, METH_O, "Remove some entries of closed partitions."},
     {"survey", segment_survey, METH_O, "Sample the index for dead entries."},
     {"scrub", segment_scrub, METH_NOARGS, "Apply tag invalidations to some entries."},

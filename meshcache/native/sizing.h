@@ -4,8 +4,15 @@
 
 #include "scans.h"
 
-enum { CROWDED = 22, SPARSE = 8 };
+enum { CROWDED = 22, SPARSE = 8, RESERVED_WEIGHT = 3 };
 enum { SPLITS = 8, MERGES_MIN = 16, MERGES_MAX = 128, BYTES_PER_MERGE = 128 };
+
+static inline uint64_t
+measure_load(const entries *self)
+{
+    uint64_t stored = self->words[COUNTERS + ENTRIES];
+    return stored + (RESERVED_WEIGHT - 1) * smaller(self->words[WORD_RESERVED_ENTRIES], stored);
+}
 
 static inline uint64_t
 find_parent(const entries *self, uint64_t set)
@@ -72,7 +79,7 @@ plan_growth(const entries *self)
     if (used == self->sets)
         return 0;
     uint64_t target = round_up_sets(self, used + 1);
-    return self->words[COUNTERS + ENTRIES] > CROWDED * (target / 2) / 4 ? target : 0;
+    return measure_load(self) > CROWDED * (target / 2) / 4 ? target : 0;
 }
 
 /* Add a few sets, up to TARGET. The ring must have vacated their memory. */
@@ -135,7 +142,7 @@ merge_sets(entries *self, uint64_t size, double now)
     for (uint64_t left = smaller(MERGES_MIN + size / BYTES_PER_MERGE, MERGES_MAX); left; left--) {
         uint64_t used = count_sets(self);
         if (used == self->least_sets ||
-            self->words[COUNTERS + ENTRIES] >= SPARSE * round_up_sets(self, used) / 4 ||
+            measure_load(self) >= SPARSE * round_up_sets(self, used) / 4 ||
             now < (double)load(self->words + WORD_SCAN_UNTIL) ||
             !merge_last_set(self, used - 1, now))
             return;

@@ -79,6 +79,7 @@ from meshcache.runtime.client import Call
 from meshcache.runtime.detached import is_dropping, record_silence
 from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.accounts import PINNED_CACHE
 from meshcache.store.changes import (
     DONE,
     NOT_OURS,
@@ -689,11 +690,18 @@ def check_result(item: Change, result: WriteResult | Unreached) -> WriteResult:
     """Return *result*, or raise its error."""
     if isinstance(result, Unreached):
         raise _unreachable_error(item, result)
+    if result.status is Status.TOO_LARGE and item.key.startswith(PINNED_CACHE + b"\0"):
+        raise ValueTooLarge(
+            f"the lock {redact_key(item.key)} was refused, because its host holds as "
+            "many locks as it has room for; release locks sooner, give them a shorter "
+            "ttl, or add hosts"
+        )
     if result.status is Status.TOO_LARGE:
         raise ValueTooLarge(
             f"the value of {redact_key(item.key)} takes {len(item.value)} bytes, over "
-            "its owner's max_value_bytes or the room in its store; store a smaller "
-            f"value, or on every host {LARGE_VALUE_ADVICE}"
+            "its owner's max_value_bytes or the room that other caches have not "
+            f"reserved in its store; store a smaller value, or on every host "
+            f"{LARGE_VALUE_ADVICE}"
         )
     if result.status is Status.NOT_A_NUMBER:
         raise NotANumber(

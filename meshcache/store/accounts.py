@@ -2,23 +2,24 @@
 
 Each segment has a fixed table with a row for each name, and each entry records its row.
 When the table is crowded, a new name takes the row of a name that has no entries left,
-or else is counted under `OTHER_NAME`. A writer that is killed may leave a row off by
-one entry.
+or else is counted under `OTHER_NAME`. A cache with a reservation needs its own row, so
+it takes one that is in use, and `scans.recount` then moves the entries to their proper
+rows. A writer that is killed may leave a row off by one entry.
 
-A row also has what shares.py needs: its cache, which a memoized function is a part of,
+A row also has what worth.py needs: its cache, which a memoized function is a part of,
 when it was last written, and how many bytes it keeps when others need memory.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, final
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.hashing import strip_variant
+from meshcache.hashing import list_caches, strip_variant
 from meshcache.store.layout import ACCOUNT_WORDS, PAGE, Layout, Words
-from meshcache.store.record import account_of, extent
+from meshcache.store.record import ACCOUNT_SHIFT, account_of, extent
 
 PINNED_CACHE: Final = b"meshcache.locks"
 """The cache whose entries are never evicted."""
@@ -30,7 +31,7 @@ _OWN_SUFFIXES: Final = " (migration)", " (shadow)"
 
 UNASSIGNED: Final = 0
 """The row of migrated entries, until a scrub assigns theirs."""
-_OTHER: Final = 1
+OTHER: Final = 1
 PINNED: Final = 2
 INTERNAL: Final = 3
 """The row of tombstones, and of results that a load leaves for its waiters."""
@@ -38,11 +39,23 @@ _FIRST: Final = 4
 
 _HASH, _ENTRIES, _BYTES, _EVICTIONS, _CACHE, _WRITTEN, _KEPT, _NAME = range(8)
 """`_WRITTEN` is twice the second of the last write, plus 1 after an eviction."""
+_HAS_RESERVATION: Final = 1 << 62
+_KEEPS_ALL: Final = 1 << 61
+"""Flags in `_KEPT`. Release 0.9 takes either for a share of unlimited size."""
 _SHARE_SCALE: Final = 1024
 _NAME_BYTES: Final = 8 * (ACCOUNT_WORDS - _NAME)
 _PROBES: Final = 32
 _U32: Final = 2**32 - 1
 _U64: Final = 2**64 - 1
+
+
+class Worth:
+    """What an entry is worth, from least to most; worth.py has the rule."""
+
+    REST: Final = 0
+    SHARE: Final = 1
+    RESERVED: Final = 2
+    LOCK: Final = 3
 
 
 class Usage(NamedTuple):
@@ -67,11 +80,13 @@ class CacheUse(NamedTuple):
     Attributes:
         written_at: the monotonic second of the last write.
         lost: whether a row has lost an entry to eviction since its last write.
+        is_excessive: whether its live entries were found to exceed its reservation.
     """
 
     bytes: int = 0
     written_at: int = 0
     lost: bool = False
+    is_excessive: bool = False
 
 
 def hash_cache(name: bytes) -> int:
@@ -81,12 +96,21 @@ def hash_cache(name: bytes) -> int:
 
 @final
 class Accounts:
-    """The table of one segment. Changes require the segment's lock."""
+    """The table of one segment. Changes require the segment's lock.
 
-    __slots__ = ("_expiries", "_rows", "_total", "_words")
+    *reserving* has the `hash_cache` of each cache that has a reservation.
+    """
 
-    def __init__(self, segment: memoryview[int], layout: Layout | None = None) -> None:
-        layout = layout or Layout.of(segment[:PAGE].cast("Q"))
+    __slots__ = ("_expiries", "_header", "_reserving", "_rows", "_total", "_words")
+
+    def __init__(
+        self,
+        segment: memoryview[int],
+        layout: Layout | None = None,
+        reserving: Sequence[int] = (),
+    ) -> None:
+        self._header, self._reserving = segment[:PAGE].cast("Q"), reserving
+        layout = layout or Layout.of(self._header)
         self._rows, self._total = layout.account_rows, layout.total
         self._words = segment[layout.accounts_at : layout.accounts_end].cast("Q")
         self._expiries = segment[8 * Words.EXPIRIES : PAGE].cast("I")[: self._rows]
@@ -101,28 +125,47 @@ class Accounts:
         name = strip_variant(key).partition(b"\0")[0]
         if not name or name == PINNED_CACHE:
             return PINNED if name else INTERNAL
-        words, hashed, vacant = self._words, xxh3_64_intdigest(name) | 1, 0
+        words, hashed = self._words, xxh3_64_intdigest(name) | 1
+        vacant, smallest, least = 0, 0, _U64
         for step in range(_PROBES):
             row = _FIRST + ((hashed >> 48) + step) % (self._rows - _FIRST)
-            known = words[row * ACCOUNT_WORDS + _HASH]
-            if known == hashed:
+            at = row * ACCOUNT_WORDS
+            if (known := words[at + _HASH]) == hashed:
                 return row
             if not known:
                 vacant = row
                 break
-            if not vacant and not words[row * ACCOUNT_WORDS + _ENTRIES]:
+            if vacant or words[at + _KEPT] & _HAS_RESERVATION:
+                continue
+            if not words[at + _ENTRIES]:
                 vacant = row
-        if not vacant:
-            return _OTHER
-        at = vacant * ACCOUNT_WORDS
-        self._add(_OTHER, _EVICTIONS, words[at + _EVICTIONS])
-        self._expiries[_OTHER] = self._expiries[_OTHER] + self._expiries[vacant] & _U32
-        self._expiries[vacant] = 0
+            elif words[at + _BYTES] < least:
+                smallest, least = row, words[at + _BYTES]
+        has_reservation = hash_cache(name) in self._reserving
+        if not (row := vacant or smallest * has_reservation):
+            return OTHER
+        self._rename(row, name, keeps_counts=not vacant)
+        if has_reservation:
+            self._protect(row, has_strangers=not vacant)
+        words[row * ACCOUNT_WORDS + _HASH] = hashed
+        return row
+
+    def _protect(self, row: int, *, has_strangers: bool) -> None:
+        """Protect a new row, and ask for a recount if entries may be in wrong ones."""
+        self._words[row * ACCOUNT_WORDS + _KEPT] = _HAS_RESERVATION | _KEEPS_ALL
+        if has_strangers or self._words[OTHER * ACCOUNT_WORDS + _ENTRIES]:
+            self._header[Words.RECOUNT_AT] = 0
+
+    def _rename(self, row: int, name: bytes, *, keeps_counts: bool) -> None:
+        """Give a row to another name. The caller then sets its hash."""
+        words, at = self._words, row * ACCOUNT_WORDS
+        self._add(OTHER, _EVICTIONS, words[at + _EVICTIONS])
+        self._expiries[OTHER] = self._expiries[OTHER] + self._expiries[row] & _U32
+        self._expiries[row] = 0
         fresh = bytes(8 * _NAME) + name[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0")
-        words[at : at + ACCOUNT_WORDS] = memoryview(fresh).cast("Q")
+        first = _EVICTIONS if keeps_counts else _HASH
+        words[at + first : at + ACCOUNT_WORDS] = memoryview(fresh).cast("Q")[first:]
         words[at + _CACHE] = hash_cache(name)
-        words[at + _HASH] = hashed
-        return vacant
 
     def restore(self, row: int, counts: memoryview[int], name: bytes) -> None:
         """Fill a row from an earlier layout: its hash, counts and name."""
@@ -151,46 +194,84 @@ class Accounts:
         row = self._locate(account_of(meta)) // ACCOUNT_WORDS
         self._expiries[row] = self._expiries[row] + 1 & _U32
 
-    def is_protected(self, meta: int) -> bool:
-        """Return whether an entry's cache is within its share of the segment."""
+    def judge(self, meta: int) -> int:
+        """Return the `Worth` of the live entry that has this *meta*."""
+        if account_of(meta) == PINNED:
+            return Worth.LOCK
         at = self._locate(account_of(meta))
         kept = self._words[at + _KEPT]
-        return kept != 0 and self._words[at + _BYTES] <= kept
+        if not kept or self._words[at + _BYTES] > kept & ~_HAS_RESERVATION:
+            return Worth.REST
+        return Worth.RESERVED if kept & _HAS_RESERVATION else Worth.SHARE
+
+    def has_reservation(self, meta: int) -> bool:
+        """Return whether an entry's cache has a reservation, even one too small."""
+        kept = self._words[self._locate(account_of(meta)) + _KEPT]
+        return bool(kept & _HAS_RESERVATION)
+
+    def get_cache(self, meta: int) -> int:
+        """Return the `hash_cache` of an entry's cache; 0 if it has no own row."""
+        return self._words[self._locate(account_of(meta)) + _CACHE]
+
+    def sum_kept_from(self, meta: int) -> int:
+        """Return the bytes that an entry with this *meta* may not displace."""
+        cache = self.get_cache(meta)
+        return self.pinned_bytes + sum(
+            size
+            for at, size in self._list_sizes()
+            if self._words[at + _CACHE] != cache
+            and self.judge(at // ACCOUNT_WORDS << ACCOUNT_SHIFT) == Worth.RESERVED
+        )
 
     def sum_caches(self) -> dict[int, CacheUse]:
         """Return the use of each cache that has entries, by `hash_cache`."""
         caches: dict[int, CacheUse] = {}
         for at, size in self._list_sizes():
             cache, written = self._words[at + _CACHE], self._words[at + _WRITTEN]
+            flags = self._words[at + _KEPT] & (_HAS_RESERVATION | _KEEPS_ALL)
             use = caches.get(cache) or CacheUse()
             caches[cache] = CacheUse(
                 use.bytes + size,
                 max(use.written_at, written // 2),
                 use.lost or bool(written & 1),
+                use.is_excessive or flags == _HAS_RESERVATION,
             )
         return caches
 
     def set_shares(
-        self, caches: Mapping[int, CacheUse], shares: Mapping[int, int]
+        self,
+        caches: Mapping[int, CacheUse],
+        shares: Mapping[int, int],
+        reserved: Collection[int],
+        excessive: Collection[int],
     ) -> None:
-        """Divide each cache's share among its rows, in proportion to their sizes."""
-        self._words[_KEPT::ACCOUNT_WORDS] = memoryview(bytes(8 * self._rows)).cast("Q")
-        for at, size in self._list_sizes():
-            cache = self._words[at + _CACHE]
-            share = min(shares.get(cache, 0), self._total)
-            ratio = share * _SHARE_SCALE // caches[cache].bytes
-            self._words[at + _KEPT] = size * ratio // _SHARE_SCALE
+        """Divide each cache's share among its rows, in proportion to their sizes.
+
+        The *reserved* caches keep all their entries, unless they are *excessive*.
+        """
+        words, sizes, entries = self._words, dict(self._list_sizes()), 0
+        for at in range(0, len(words), ACCOUNT_WORDS):
+            cache, kept = words[at + _CACHE], 0
+            if size := sizes.get(at):
+                share = min(shares.get(cache, 0), self._total)
+                ratio = share * _SHARE_SCALE // caches[cache].bytes
+                kept = size * ratio // _SHARE_SCALE
+            if cache in reserved:
+                kept |= _HAS_RESERVATION | (0 if cache in excessive else _KEEPS_ALL)
+                entries += min(words[at + _ENTRIES], self._total)
+            words[at + _KEPT] = kept
+        self._header[Words.RESERVED_ENTRIES] = entries
 
     def _list_sizes(self) -> list[tuple[int, int]]:
         """Return the first word and the bytes of each row that can have a share."""
         return [
             (row * ACCOUNT_WORDS, min(size, self._total))
             for row, size in enumerate(self._words[_BYTES::ACCOUNT_WORDS].tolist())
-            if size and (row == _OTHER or row >= _FIRST)
+            if size and (row == OTHER or row >= _FIRST)
         ]
 
     def _locate(self, row: int) -> int:
-        return (row if row < self._rows else _OTHER) * ACCOUNT_WORDS
+        return (row if row < self._rows else OTHER) * ACCOUNT_WORDS
 
     def _add(self, row: int, field: int, amount: int) -> None:
         at = self._locate(row) + field
@@ -199,7 +280,7 @@ class Accounts:
 
     def read(self) -> Iterable[tuple[str, Usage]]:
         """Yield the name and usage of each row in use. Needs no lock."""
-        fixed = {_OTHER: OTHER_NAME, PINNED: PINNED_CACHE.decode()}
+        fixed = {OTHER: OTHER_NAME, PINNED: PINNED_CACHE.decode()}
         for row in (*fixed, *range(_FIRST, self._rows)):
             words = self._words[row * ACCOUNT_WORDS : (row + 1) * ACCOUNT_WORDS]
             expiries = self._expiries[row]
@@ -226,7 +307,15 @@ def sum_usage(headers: Iterable[memoryview[int]]) -> dict[str, Usage]:
 def count_application_entries(headers: Iterable[memoryview[int]]) -> int:
     """Return the entries of some segments without our own records and known garbage."""
     return sum(
-        usage.entries
-        for name, usage in sum_usage(headers).items()
-        if name not in _OWN_NAMES and not name.endswith(_OWN_SUFFIXES)
+        usage.entries for name, usage in sum_usage(headers).items() if not _is_own(name)
     )
+
+
+def is_application_key(key: bytes) -> bool:
+    """Return whether a full key is the application's, and not one of our records."""
+    name = list_caches(key)[0]
+    return bool(name) and not _is_own(name.decode(errors="replace"))
+
+
+def _is_own(name: str) -> bool:
+    return name in _OWN_NAMES or name.endswith(_OWN_SUFFIXES)

@@ -133,15 +133,15 @@ class _BlockWriter:
         if self._size and self._size + HEADER_BYTES + len(key) + len(value) > max_bytes:
             self.is_full = True
             return False
-        # A record outside the index is not scrubbed, and a write to another variant may
-        # be what removed it.
+        # A record outside the index is not scrubbed or swept, and a write to another
+        # variant may be what removed it.
         is_live = (
             expires > now
             and entries.is_valid(version, key, floor, value)
             and not (slot < 0 and key[:1] == VARIANT)
             and not (
-                tags_of(value)
-                and (slot < 0 or forgotten != entries.shared.tags.exact_from)
+                (slot < 0 or forgotten != entries.shared.tags.exact_from)
+                and (tags_of(value) or entries.shared.covers_key(version, key))
             )
         )
         if version < floor or not (is_live or self._flags):

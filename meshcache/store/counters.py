@@ -24,6 +24,9 @@ class SegmentCounters(Counters):
     promoted: int = counter("entries moved from the small ring to the main ring")
     reinserted: int = counter("entries relocated within a ring")
     resets: int = counter("segments emptied because they were corrupt; should be 0")
+    evicted_reserved: int = counter(
+        "live entries evicted from caches that reserve memory; should be 0"
+    )
 
 
 @dataclass(slots=True)
@@ -53,3 +56,4 @@ class Counted:
     PROMOTED: Final = 5
     REINSERTED: Final = 6
     RESETS: Final = 7
+    RESERVED: Final = 8

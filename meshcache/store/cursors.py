@@ -15,6 +15,12 @@ from meshcache.store.layout import Layout, Words
 SCAN_SECONDS: Final = 60
 
 
+def count_shrinks_after(old: memoryview[int], new: memoryview[int]) -> int:
+    """Return a count for a resized segment that makes the old one's scans restart."""
+    highest = (old[Words.SHRINKS] + 1) * (Layout.of(old).slots + 2)
+    return highest // (Layout.of(new).slots + 2) + 1
+
+
 @final
 class Scan:
     """One call of a scan.

@@ -92,7 +92,7 @@ class Entries:
         self.end: Final = len(self.metas) - FIXED_BYTES // UNIT
         self.small: Final = RingLog(memory, SMALL)
         self.main: Final = RingLog(memory, MAIN)
-        self.accounts: Final = Accounts(whole)
+        self.accounts: Final = Accounts(whole, reserving=shared.reservations[::3])
         self.policy: Final = Policy(words)
 
     # --- reading -----------------------------------------------------------------
@@ -172,7 +172,7 @@ class Entries:
         if version >= shared.words[SharedHeader.NEWEST_MARK]:
             return True
         return not (
-            shared.covers_key(version, key)
+            shared.is_cleared(version, key)
             or shared.tags.covers(version, tags_of(value), TagWord.UNSCRUBBED)
         )
 
@@ -328,13 +328,13 @@ class Entries:
     def unlink(self, slot: int, age: int = GHOST_AGE + 1) -> None:
         """Remove the entry in *slot*, and leave a ghost of that *age*."""
         offset = self.offsets[slot]
-        self._raise_removed(offset)
+        self.raise_removed(offset)
         self.offsets[slot] = 0
         self.uses[slot] = self.policy.make_use(self.uses[slot] >> RANK_SHIFT, age)
         self.count(Counted.ENTRIES, -1)
         self.discount(offset)
 
-    def _raise_removed(self, offset: int) -> None:
+    def raise_removed(self, offset: int) -> None:
         """Keep older versions of an entry from coming back from another host."""
         key = self.key_at(offset)
         if not key or key.startswith(b"\0"):
@@ -371,6 +371,10 @@ class Entries:
     def count(self, counter: int, by: int = 1) -> None:
         """Add to one of the segment's counters."""
         self.adjust(Words.COUNTERS + counter, by)
+
+    def count_entries(self) -> int:
+        """Return the number of entries, dead or live."""
+        return self.words[Words.COUNTERS + Counted.ENTRIES]
 
     def reset(self) -> None:
         """Empty the segment, because it is corrupt."""

@@ -8,8 +8,8 @@ Memory is freed at the main ring's tail. A dead record there is dropped. A live 
 *relocated* to the head if the ring holds enough dead bytes to be worth compacting, or
 if its score (policy.py) is below the threshold of the last survey (scans.py). Otherwise
 it is evicted. Each write has a budget for relocations, which bounds its time under the
-lock. Pinned entries, and those of a cache within its share (shares.py), are relocated
-whatever the budget. Their total size is limited instead.
+lock. Entries that are worth more than the rest (worth.py) are relocated whatever the
+budget. Their total size is limited instead.
 
 A long run of live entries at the tail would outlast any budget. So while the ring has
 memory to spare, writes compact it *ahead* of need, in proportion to their sizes, and
@@ -25,12 +25,13 @@ from enum import IntEnum
 from typing import Final, final
 
 from meshcache.codec.envelope import tags_of
-from meshcache.store.accounts import INTERNAL, PINNED
+from meshcache.store.accounts import INTERNAL, PINNED, Worth
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.layout import MAIN, UNIT, WAYS, Ring, Words, index_end
 from meshcache.store.policy import GHOST_AGE, RANK_SHIFT
 from meshcache.store.record import (
+    ACCOUNT_SHIFT,
     PAD,
     RELOCATED,
     RETIRED,
@@ -41,7 +42,7 @@ from meshcache.store.record import (
     hash_of,
 )
 from meshcache.store.rings import FULL, RESERVE, TOO_LARGE, RingLog
-from meshcache.store.scans import survey
+from meshcache.store.scans import recount, survey
 from meshcache.store.sizing import merge_sets, plan_growth, split_sets
 
 _LARGE_PART: Final = 4
@@ -50,7 +51,10 @@ _GARBAGE_PART: Final = 16
 """The main ring is compacted while over a sixteenth of it is dead."""
 _PINNED_PART: Final = 16
 _PINNED_BYTES_MAX: Final = 1 << 20
-"""Limits for new pinned entries: a part of the main ring, and bytes in a segment."""
+"""Limits for held locks: a part of the main ring, and bytes in a segment."""
+_RECOUNTED_PER_MS: Final = 1000
+"""While held locks exceed their limit, a recount is followed by a pause of 1 ms for so
+many entries. Otherwise each refused lock would cost one."""
 
 _MOVE_COST: Final = 4096
 """The cost of a relocation, in addition to its size in bytes."""
@@ -77,9 +81,6 @@ _SURVEY_TICKS: Final = 4
 _VACATE_PACE: Final = 8
 """While the index waits for memory, a write moves the small ring's tail by this many
 times the ring's size divided by the index's sets."""
-
-_UNPROTECTED: Final = 1 << 32
-"""More than any score."""
 
 _U64: Final = 2**64 - 1
 _EVICTIONS: Final = Words.COUNTERS + Counted.UNEXPIRED
@@ -144,28 +145,45 @@ class Allocator:
         size = len(record) + UNIT - 1 & -UNIT
         slot, offset = entries.find(key, hashed)
         self._replaced = slot
-        if row == PINNED and not self._fits_pinned(offset, size, now, merged=merged):
+        meta = row << ACCOUNT_SHIFT
+        if (
+            row == PINNED and not self._fits_pinned(offset, size, now, merged=merged)
+        ) or (self.is_large(size) and not self._fits_beside_reserved(meta, size, now)):
             return TOO_LARGE
         ring = self._main if waiting else self._choose_ring(size, bulk=bulk)
         sets = self._words[Words.USED_SETS]
-        if code := self._free_space(ring, size, now, origin):
+        if code := self._free_space(ring, meta, size, now, origin):
             return code
         if sets != self._words[Words.USED_SETS]:
             slot, offset = -1, 0  # The segment was reset.
         if not offset and origin != Origin.SNAPSHOT:
             entries.policy.advance_clock(size)
         use = self._choose_use(hashed, slot, offset)
-        if slot < 0 and (slot := self._claim_slot(hashed, now)) < 0:
+        slot = slot if slot >= 0 else self._claim_slot(hashed, meta, now)
+        if slot < 0 and row == PINNED:
             return TOO_LARGE
-        entries.count_if_expired(entries.offsets[slot], now)
         placed = ring.append(record, size)
         if ring is self._main and not bulk:
             self._words[Words.MAIN_LOGGED] = ring.words[Ring.HEAD]
         entries.accounts.note_write(row, now)
-        entries.link(slot, hashed, placed, use, tagged=bool(tags_of(entry.value)))
+        if slot < 0:
+            self._evict_unlinked(placed)
+        else:
+            entries.count_if_expired(entries.offsets[slot], now)
+            entries.link(slot, hashed, placed, use, tagged=bool(tags_of(entry.value)))
+            self._note_stored(meta, size, now, evictions, is_new=not offset)
+        return 0
+
+    def _note_stored(
+        self, meta: int, size: int, now: float, evictions: int, *, is_new: bool
+    ) -> None:
+        """Finish a write, before which the segment had so many *evictions*."""
+        entries = self._entries
+        if entries.accounts.has_reservation(meta):
+            entries.adjust(Words.RESERVED_ENTRIES, is_new)
+            entries.adjust(Words.SURVEY_CREDIT, size)  # Its cache may be excessive now.
         if evictions != self._words[_EVICTIONS]:
             merge_sets(entries, size, now)
-        return 0
 
     def is_large(self, size: int) -> bool:
         """Return whether so many bytes must bypass the small ring."""
@@ -201,23 +219,37 @@ class Allocator:
     def _fits_pinned(self, offset: int, size: int, now: float, *, merged: bool) -> bool:
         """Return whether a pinned entry may replace the one at *offset* (0 for none).
 
-        Locks that are held already, here or on another host, get a higher limit.
+        Locks that are held already, here or on another host, get a higher limit. New
+        ones may exceed theirs by a quarter, so that recounts are rare.
         """
-        entries = self._entries
+        entries, words = self._entries, self._words
         limit = min(self._main.words[Ring.SIZE] // _PINNED_PART, _PINNED_BYTES_MAX)
         if entries.is_live_at(offset, now):
             size, merged = max(size - extent(entries.metas[offset]), 0), True
-        limit *= 4 if merged else 1
-        if size and entries.accounts.pinned_bytes + size > limit:
-            survey(entries, now)
-        return not size or entries.accounts.pinned_bytes + size <= limit
+        most = 4 * limit if merged else limit + limit // 4
+        if size and entries.accounts.pinned_bytes + size > most:
+            now_ms = int(min(max(now, 0), 2**40) * 1000)
+            pause = entries.count_entries() // _RECOUNTED_PER_MS
+            if not 0 < words[Words.LOCKS_RECOUNT_AT] - now_ms <= pause + 1:
+                recount(entries, now)
+                is_full = entries.accounts.pinned_bytes > limit
+                words[Words.LOCKS_RECOUNT_AT] = now_ms + pause + 1 if is_full else 0
+        return not size or entries.accounts.pinned_bytes + size <= most
 
-    def _is_pinned(self, slot: int) -> bool:
-        return account_of(self._entries.metas[self._entries.offsets[slot]]) == PINNED
+    def _fits_beside_reserved(self, meta: int, size: int, now: float) -> bool:
+        """Return whether a large entry leaves room for those that it may not displace.
 
-    def _is_protected(self, slot: int) -> bool:
+        The tail would evict all others before it found that out.
+        """
+        sum_kept = self._entries.accounts.sum_kept_from
+        room = self._main.words[Ring.SIZE] - self._main.slack - size
+        if 0 <= room < sum_kept(meta):
+            recount(self._entries, now)
+        return sum_kept(meta) <= room
+
+    def _judge(self, slot: int) -> int:
         entries = self._entries
-        return entries.accounts.is_protected(entries.metas[entries.offsets[slot]])
+        return entries.accounts.judge(entries.metas[entries.offsets[slot]])
 
     # --- slots -------------------------------------------------------------------
 
@@ -232,16 +264,20 @@ class Allocator:
         self._entries.count(Counted.GHOSTS, policy.age_of(use) <= GHOST_AGE)
         return policy.admit(hashed, use)
 
-    def _claim_slot(self, hashed: int, now: float) -> int:
+    def _claim_slot(self, hashed: int, meta: int, now: float) -> int:
         """Return a slot for a new key: unused, else the oldest ghost's, else freed."""
         entries = self._entries
         first = entries.index.find_set(hashed, entries.index.count_sets()) * WAYS
         slot = entries.find_free_slot(first)
-        return self._vacate_slot(first, now) if slot < 0 else slot
+        return self._vacate_slot(first, meta, now) if slot < 0 else slot
 
-    def _vacate_slot(self, first: int, now: float) -> int:
-        """Empty one slot of a full set, and return it; -1 if all are pinned."""
-        entries, victim, highest = self._entries, -1, -1
+    def _vacate_slot(self, first: int, meta: int, now: float) -> int:
+        """Empty the least valuable slot of a full set, for a key that has *meta*.
+
+        Returns:
+            the slot, or -1 if the set has only entries that this key may not displace.
+        """
+        entries, victim, lowest = self._entries, -1, (Worth.LOCK, 0)
         self._refresh_survey(now)
         for slot in range(first, first + WAYS):
             if not entries.is_live_at(entries.offsets[slot], now):
@@ -249,24 +285,39 @@ class Allocator:
                 entries.count_if_expired(entries.offsets[slot], now)
                 entries.unlink(slot)
                 return slot
-            score = entries.policy.score(entries.uses[slot])
-            score += 0 if self._is_protected(slot) else _UNPROTECTED
-            if score > highest and not self._is_pinned(slot):
-                victim, highest = slot, score
-        if victim >= 0:
-            entries.count(Counted.CONFLICTS)
-            self._evict(victim)
+            worth = self._judge(slot)
+            value = worth, -entries.policy.score(entries.uses[slot])
+            if worth < Worth.LOCK and value < lowest:
+                victim, lowest = slot, value
+        is_outranked = entries.accounts.judge(meta) < Worth.RESERVED <= lowest[0]
+        if victim < 0 or is_outranked:
+            return -1
+        entries.count(Counted.CONFLICTS)
+        self._evict(victim)
         return victim
 
     def _evict(self, slot: int) -> None:
         entries = self._entries
-        if slot == self._replaced:  # Its new value follows, so nothing is lost.
-            entries.unlink(slot, 0)
-            return
-        entries.count(Counted.UNEXPIRED)
-        entries.accounts.count_eviction(entries.metas[entries.offsets[slot]])
-        entries.policy.note_eviction(entries.uses[slot])
+        if slot != self._replaced:  # Otherwise its new value follows.
+            self._count_eviction(entries.metas[entries.offsets[slot]])
+            entries.policy.note_eviction(entries.uses[slot])
         entries.unlink(slot, 0)
+
+    def _evict_unlinked(self, offset: int) -> None:
+        """Evict a new entry that has got no slot. Backups still find it in the log."""
+        entries, meta = self._entries, self._entries.metas[offset]
+        entries.raise_removed(offset)
+        if offset >= self._main.first:
+            entries.adjust(Words.GARBAGE, extent(meta))
+        if account_of(meta) != INTERNAL:
+            entries.count(Counted.CONFLICTS)
+            self._count_eviction(meta)
+
+    def _count_eviction(self, meta: int) -> None:
+        entries = self._entries
+        entries.count(Counted.UNEXPIRED)
+        entries.count(Counted.RESERVED, entries.accounts.has_reservation(meta))
+        entries.accounts.count_eviction(meta)
 
     # --- rings -------------------------------------------------------------------
 
@@ -280,7 +331,9 @@ class Allocator:
             if slot >= 0:
                 self._relocate(main, main, slot, size)
 
-    def _free_space(self, ring: RingLog, size: int, now: float, origin: Origin) -> int:
+    def _free_space(
+        self, ring: RingLog, meta: int, size: int, now: float, origin: Origin
+    ) -> int:
         """Free memory until *size* bytes fit; return 0, or why they do not."""
         if origin == Origin.SNAPSHOT:
             self._entries.policy.set_strict(strict=True)
@@ -291,7 +344,7 @@ class Allocator:
             return code
         if ring is self._small:
             return self._free_small_ring(size, now)
-        return self._free_main_ring(size, now)
+        return self._free_main_ring(meta, size, now)
 
     def _compact_ahead(self, wanted: int, now: float) -> int:
         """Do one write's share of compaction; return 0 or a `RESERVE` code."""
@@ -325,7 +378,8 @@ class Allocator:
     def _promote(self, slot: int, size: int, now: float) -> int:
         """Move or evict the small ring's oldest entry; return 0 or a `RESERVE` code."""
         admitted = self._is_admitted(slot, size, now)
-        code = self._free_main_ring(size, now) if admitted else TOO_LARGE
+        meta = self._entries.metas[self._entries.offsets[slot]]
+        code = self._free_main_ring(meta, size, now) if admitted else TOO_LARGE
         if code >= RESERVE:
             return code
         if not self._entries.offsets[slot]:
@@ -374,17 +428,18 @@ class Allocator:
         use, threshold = self._entries.uses[slot], self._words[Words.THRESHOLD]
         if not threshold or self._is_compacting():
             return True
-        if self._is_pinned(slot) or self._is_protected(slot):
+        if self._judge(slot) > Worth.REST:
             return True
         return self._entries.policy.score(use, _SURVEY_TICKS) <= threshold
 
-    def _free_main_ring(self, wanted: int, now: float) -> int:
+    def _free_main_ring(self, meta: int, wanted: int, now: float) -> int:
+        """Free *wanted* bytes for an entry that has *meta*; return 0, or why not."""
         entries, main = self._entries, self._main
         start, whole = main.words[Ring.TAIL], main.words[Ring.SIZE]
         while (code := main.check_space(wanted)) == FULL:
             passed = main.words[Ring.TAIL] - start
             if passed > 4 * whole:
-                return TOO_LARGE  # Only pinned entries are left.
+                return TOO_LARGE  # All that is left is worth more.
             slot, size = self._inspect_tail(main, now)
             if slot < 0:
                 continue
@@ -392,16 +447,26 @@ class Allocator:
             affordable = self._budget > 0 and passed < whole
             score = entries.policy.score(entries.uses[slot])
             valuable = score < self._words[Words.THRESHOLD] or self._is_compacting()
-            # The second lap evicts all that is not protected.
-            is_kept = self._is_pinned(slot) or (
-                passed < 2 * whole and self._is_protected(slot)
-            )
+            is_kept = self._outranks(slot, meta, passed // whole)
             if not (affordable and valuable) and not is_kept:
                 self._evict(slot)
                 self._drop_tail(main, size)
             elif code := self._keep_tail(slot, size):
                 return code
         return code
+
+    def _outranks(self, slot: int, meta: int, laps: int) -> bool:
+        """Return whether an entry stays after the tail has made so many *laps* in vain.
+
+        Shares end after two laps. A reservation ends after three, but only for a lock
+        or for an entry of the same cache.
+        """
+        entries, worth = self._entries, self._judge(slot)
+        if worth == Worth.RESERVED and account_of(meta) != PINNED:
+            cache = entries.accounts.get_cache(entries.metas[entries.offsets[slot]])
+            if cache != entries.accounts.get_cache(meta):
+                return True
+        return worth == Worth.LOCK or worth >= max(laps, 1)
 
     def _keep_tail(self, slot: int, size: int) -> int:
         """Relocate the main ring's oldest entry; return 0 or a `RESERVE` code."""

@@ -1,28 +1,28 @@
-"""Estimate how large a share of the cluster's keys a store has room for.
+"""Estimate what a store holds, and what share of the cluster's keys it has room for.
 
 Most stores are always full, so free memory says little. What counts is what eviction
 would take. An entry is *cold* if it was stored after a miss and never read again, and
 its cache is not within its share: it can be loaded again, and goes first when entries
 arrive from another host (policy.py). Every other live entry is *needed*.
 
-The estimate reads a sample of the index, and takes no lock.
+The estimates read a sample of the index, and take no lock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import compress, islice
 from mmap import mmap
 from typing import Final, NamedTuple, cast
 
-from meshcache.hashing import PARTITIONS
-from meshcache.store.accounts import PINNED, hash_cache
+from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.store.accounts import Worth, hash_cache, is_application_key
 from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, WAYS, Ring
 from meshcache.store.policy import RANK_SHIFT
-from meshcache.store.record import RETIRED, account_of, extent
-from meshcache.store.shares import read_reservations
+from meshcache.store.record import RETIRED, extent
 from meshcache.store.store import Store
+from meshcache.store.worth import read_reservations
 
 USABLE_SHARE: Final = 15 / 16
 """Of the main ring. Beyond that, it evicts instead of compacting."""
@@ -33,6 +33,13 @@ _SAMPLE_ENTRIES: Final = 1024
 _SAMPLE_SLOTS: Final = 16_384
 _SAMPLE_STRIDE: Final = 2_654_435_761
 """A prime above any number of sets."""
+
+
+class Sample(NamedTuple):
+    """The slot and partition of some entries, each of which stands for *weight*."""
+
+    weight: int
+    entries: list[tuple[int, int]]
 
 
 class _Fill(NamedTuple):
@@ -66,7 +73,7 @@ def estimate_max_share(store: Store, now: float) -> float:
 
 def _measure_fill(entries: Entries, segments: int, now: float) -> _Fill:
     caches = entries.accounts.sum_caches()
-    reservations, reserved = read_reservations(entries, caches), {}
+    reservations, reserved = read_reservations(entries), {}
     sampled, live, needed = list[int](), list[int](), list[int]()
     slots = _list_slots(entries, _SAMPLE_SLOTS // WAYS // segments)
     for slot, offset in islice(slots, _SAMPLE_ENTRIES // segments):
@@ -78,10 +85,11 @@ def _measure_fill(entries: Entries, segments: int, now: float) -> _Fill:
             continue
         live.append(size)
         cache = hash_cache(entries.key_at(offset).partition(b"\0")[0])
-        is_used = entries.uses[slot] >> RANK_SHIFT or account_of(meta) == PINNED
-        if is_used or cache in reservations or entries.accounts.is_protected(meta):
+        is_used = entries.uses[slot] >> RANK_SHIFT
+        has_reservation = cache in reservations and cache in caches
+        if is_used or has_reservation or entries.accounts.judge(meta) > Worth.REST:
             needed.append(size)
-        if cache in reservations and not is_used:
+        if has_reservation and not is_used:
             reserved[cache] = caches[cache].bytes / max(reservations[cache], 1)
     usage = [each for _, each in entries.accounts.read()]
     total, count = sum(u.bytes for u in usage), sum(u.entries for u in usage)
@@ -96,6 +104,19 @@ def _measure_fill(entries: Entries, segments: int, now: float) -> _Fill:
         )
 
     return _Fill(extrapolate(live), extrapolate(needed), reserved)
+
+
+def sample_entries(store: Store, segment: int, now: float) -> Sample:
+    """Return a sample of the application's live entries in a segment."""
+    entries = Entries(store.shared, cast("mmap", store.headers[segment].obj))
+    # An odd step meets each slot of a set equally often.
+    step, found = entries.count_entries() // _SAMPLE_ENTRIES | 1, []
+    used = entries.index.count_sets() * WAYS if entries.count_entries() else 0
+    for slot in compress(range(0, used, step), entries.offsets[:used:step]):
+        key = entries.key_at(offset := entries.offsets[slot])
+        if is_application_key(key) and entries.is_live_at(offset, now):
+            found.append((slot, partition_of(key_hash(key))))
+    return Sample(step, found)
 
 
 def _list_slots(entries: Entries, max_sets: int) -> Iterator[tuple[int, int]]:

@@ -157,6 +157,8 @@ class SharedHeader:
     EMPTIED_AT: Final = 449
     RESUMED_AT: Final = 450
     COLD_START_UNTIL: Final = 451
+    CLEARS: Final = 460  # Three words; see clears.py. Release 0.9 leaves them alone.
+    RESERVED_LOSS: Final = 463  # Two words; see host/pressure.py. Likewise.
 
 
 PROCESSES_AT: Final = PAGE
@@ -231,6 +233,12 @@ class Words:
     BONUS: Final = 44  # See policy.py.
     EVICTED: Final = 45  # Two counts each: of rank 0, and of the other ranks.
     RETURNED: Final = 47
+    # Release 0.9 ignores the next three words.
+    RECOUNT_AT: Final = (
+        49  # The sum of the heads from which a recount is due; scans.py.
+    )
+    LOCKS_RECOUNT_AT: Final = 50  # The same for locks, in monotonic milliseconds.
+    RESERVED_ENTRIES: Final = 51  # At least the entries of caches with a reservation.
     # Readers need the next two words, so they share no cache line with busy ones.
     USED_SETS: Final = 56  # See index.py.
     TICK: Final = 57  # See policy.py.

@@ -7,7 +7,6 @@ from itertools import islice
 from typing import Final, TypeAlias, final
 
 from meshcache.clock import MAX_VERSION, version_at
-from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator, Origin
@@ -19,7 +18,7 @@ from meshcache.store.record import Entry
 from meshcache.wire.blocks import LOGGED, OVERSIZED, decode_block
 
 _TRANSIT_NS: Final = 3_000_000_000
-"""The sender of an entry may not know of the tag invalidations of this last period."""
+"""The sender of an entry may not know of the invalidations of this last period."""
 
 _RECORDS_PER_LOCK: Final = 64
 
@@ -94,7 +93,7 @@ class Merger:
         is_live = (
             expires > now
             and entries.is_valid(version, key, floor_of(floor), value)
-            and not shared.tags.covers(sent, tags_of(value))
+            and not shared.covers_arrival(version, sent, key, value)
         )
         is_repeated = is_replica and version == stored
         if not (is_live or is_replica) or (

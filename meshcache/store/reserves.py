@@ -1,4 +1,4 @@
-"""The memory that caches have reserved; shares.py applies it.
+"""The memory that caches have reserved; worth.py applies it.
 
 A process declares reservations as it creates caches, and renews them in the table of
 its host's store. Each row is a cache's hash, its bytes, and the monotonic second of its
@@ -44,7 +44,7 @@ def renew_reservations(store: Store, now: float) -> None:
 
     It does not wait for the lock, as the next call can do the same.
     """
-    table = store.shared.words[SharedHeader.RESERVATIONS :][: 3 * RESERVATIONS]
+    table = store.shared.reservations
     second = int(max(now, 0))
     reserved, size = (
         sum(_declared.copy().values()),

@@ -1,7 +1,7 @@
 """Incremental scans of a segment's index for dead entries.
 
-Each call does a bounded amount of work and requires the segment's lock.
-`native/scans.h` is the compiled version.
+Each call requires the segment's lock, and all but `recount` do a bounded amount of
+work. `native/scans.h` is the compiled version.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.store.accounts import PINNED, UNASSIGNED
+from meshcache.store.accounts import OTHER, PINNED, UNASSIGNED, Worth
 from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, UNIT, WAYS, Ring, Words
 from meshcache.store.record import (
@@ -23,8 +23,8 @@ from meshcache.store.record import (
     extent,
     hash_of,
 )
-from meshcache.store.shares import divide_memory
 from meshcache.store.tags import TagWord
+from meshcache.store.worth import divide_memory
 
 SURVEY_ENTRIES: Final = 64
 _SURVEY_SETS: Final = 2048
@@ -39,6 +39,11 @@ SCAN_ENTRIES: Final = 256
 _SCAN_SLOTS: Final = 65_536
 """A step of a scrub or sweep stops after this many entries or slots."""
 
+_RECOUNT_PART: Final = 8
+"""Reservations are recounted at most once while the heads advance by this part of the
+main ring, which makes the cost of a recount small beside that of the writes."""
+
+_U64: Final = 2**64 - 1
 _NONZERO: Final = re.compile(rb"[^\0]")
 _EMPTY_SET: Final = bytes(4 * WAYS)
 
@@ -50,7 +55,8 @@ def survey(entries: Entries, now: float) -> int:
     each cache's share is brought up to date.
     """
     words, main = entries.words, entries.main
-    divide_memory(entries, now)
+    if divide_memory(entries, now) and _is_recount_due(entries):
+        recount(entries, now)
     samples: list[tuple[int, int]] = []
     retired = dead = kept = 0
     for slot in _pick_slots(entries):
@@ -63,9 +69,9 @@ def survey(entries: Entries, now: float) -> int:
             entries.count_if_expired(offset, now)
             entries.retire(offset)
             retired, dead = retired + 1, dead + size
-        elif entries.accounts.is_protected(meta):
-            kept += size
-        elif size and account_of(meta) != PINNED:
+        elif (worth := entries.accounts.judge(meta)) > Worth.REST:
+            kept += size if worth < Worth.LOCK else 0
+        elif size:
             samples.append((entries.policy.score(entries.uses[slot]), size))
     live = sum(size for _, size in samples)
     used = max(main.words[Ring.HEAD] - main.words[Ring.TAIL], 0)
@@ -83,6 +89,49 @@ def survey(entries: Entries, now: float) -> int:
     words[Words.THRESHOLD] = threshold
     words[Words.SURVEY_CREDIT] = 0
     return retired
+
+
+def _sum_heads(entries: Entries) -> int:
+    return entries.small.words[Ring.HEAD] + entries.main.words[Ring.HEAD]
+
+
+def _is_recount_due(entries: Entries) -> bool:
+    """Return whether the heads have passed `RECOUNT_AT`, or were reset."""
+    ahead = entries.words[Words.RECOUNT_AT] - _sum_heads(entries)
+    return not 0 < ahead <= entries.main.words[Ring.SIZE] // _RECOUNT_PART
+
+
+def recount(entries: Entries, now: float) -> None:
+    """Retire all dead locks and reserved entries, so that their accounts are exact.
+
+    If `Accounts.open` has asked for it, this also moves entries to their proper rows.
+    """
+    words, accounts, metas = entries.words, entries.accounts, entries.metas
+    is_sorting = not words[Words.RECOUNT_AT]
+    interval = entries.main.words[Ring.SIZE] // _RECOUNT_PART
+    words[Words.RECOUNT_AT] = _sum_heads(entries) + interval & _U64
+    used = entries.index.count_sets() * WAYS
+    for first in range(0, used, _SCAN_SLOTS):
+        # Show waiting writers that this one is not paused.
+        words[Words.TURNS] = words[Words.TURNS] + 1 & _U64
+        for offset in filter(
+            None, entries.offsets[first : min(first + _SCAN_SLOTS, used)]
+        ):
+            meta = metas[offset] if offset < entries.end else RETIRED
+            row = account_of(meta)
+            is_kept = row == PINNED or accounts.has_reservation(meta)
+            if meta & RETIRED or not (is_kept or (is_sorting and row == OTHER)):
+                continue
+            if not entries.is_live_at(offset, now):
+                entries.count_if_expired(offset, now)
+                entries.retire(offset)
+            elif (
+                is_sorting and (proper := accounts.open(entries.key_at(offset))) != row
+            ):
+                accounts.count_entry(meta, -1)
+                metas[offset] = meta ^ (row ^ proper) << ACCOUNT_SHIFT
+                accounts.count_entry(metas[offset], 1)
+    divide_memory(entries, now, is_recounted=True)
 
 
 def _sample_dead_bytes(entries: Entries, now: float) -> int:
@@ -166,7 +215,7 @@ def scrub_slot(entries: Entries, slot: int) -> bool:
 
 
 def sweep(entries: Entries, first: int) -> int:
-    """Remove entries of partitions that left this host; return the next slot."""
+    """Run `sweep_slot` on some slots from *first* on, and return the next slot."""
     used = entries.index.count_sets() * WAYS
     end = min(first + _SCAN_SLOTS, used)
     for checked, slot in enumerate(compress(count(first), entries.offsets[first:end])):
@@ -177,9 +226,14 @@ def sweep(entries: Entries, first: int) -> int:
 
 
 def sweep_slot(entries: Entries, slot: int) -> bool:
-    """Remove an entry if its partition has left this host; return whether it has."""
-    key = entries.key_at(entries.offsets[slot])
+    """Remove an entry if its partition has left this host; return whether it has.
+
+    An entry of a cache that was cleared is retired; see clears.py.
+    """
+    key = entries.key_at(offset := entries.offsets[slot])
     if key and entries.shared.floors[hash_of(key) >> PARTITION_SHIFT] == CLOSED:
         entries.unlink(slot)
         return True
+    if key and entries.shared.is_cleared(entries.stamp_at(offset)[0], key):
+        entries.retire(offset)
     return False

@@ -47,11 +47,13 @@ from meshcache.store.layout import (
 )
 from meshcache.store.leases import LoadLeases, Wake
 from meshcache.store.merging import BlockResult, Merger
+from meshcache.store.mirror import mirror
 from meshcache.store.policy import RANKS
 from meshcache.store.record import Entry, hash_of, parcel_key
 from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.store.scans import scrub, survey, sweep
 from meshcache.store.shared import Shared
+from meshcache.store.worth import rank_slots
 from meshcache.wire.fields import FEW_TAGS
 from meshcache.wire.messages import LoadLease
 
@@ -428,6 +430,14 @@ class Segment:
     def read_log(self, *arguments: Any) -> BlockRead:
         """Return a block of recent writes and deletes; see `blocks.read_log`."""
         return read_log(self._entries, *arguments)
+
+    def rank_slots(self, now: float) -> bytes:
+        """Return what the entry in each slot is worth; see `worth.rank_slots`."""
+        return rank_slots(self._entries, now)
+
+    def mirror(self, source: Segment, *arguments: Any) -> tuple[int, int, int]:
+        """Copy entries to this segment, which is private; see `mirror.mirror`."""
+        return mirror(source._entries, self._entries, *arguments)
 
     def sweep(self, slot: int) -> int:
         """Run a step of `scans.sweep`; return *slot* if the lock is taken."""

@@ -30,6 +30,7 @@ from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, list_caches
 from meshcache.native import view_shared
 from meshcache.store import layout as at
+from meshcache.store.clears import Clears
 from meshcache.store.closures import CLOSURE_WORDS, Closures
 from meshcache.store.history import History
 from meshcache.store.layout import (
@@ -43,7 +44,7 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.partitions import State, state_of, with_floor
-from meshcache.store.tags import Sketch, Tags
+from meshcache.store.tags import Tags
 
 _OPENED: Final = 1
 _READY: Final = 2
@@ -77,6 +78,7 @@ class Shared:
         "memory",
         "processes",
         "removed",
+        "reservations",
         "tags",
         "unsent",
         "watchers",
@@ -121,6 +123,9 @@ class Shared:
         self.processes: Final = words(at.PROCESSES_AT, 4 * at.PROCESSES)
         self.hosts: Final = words(at.HOSTS_AT, 2 * at.HOSTS)
         self.watchers: Final = words(at.WATCHERS_AT, at.WATCHERS)
+        self.reservations: Final = words(
+            8 * SharedHeader.RESERVATIONS, 3 * at.RESERVATIONS
+        )
         self.unsent: Final = whole[8 * SharedHeader.UNSENT :][: at.UNSENT_COUNTS]
         self.generations: Final = words(at.GENERATIONS_AT, PARTITIONS)
         self.floors: Final = words(at.FLOORS_AT, PARTITIONS)
@@ -132,10 +137,6 @@ class Shared:
             words(at.HISTORIES_AT, PARTITIONS),
             whole[at.RESETS_AT : at.RESETS_AT + 4 * PARTITIONS].cast("I"),
         )
-        self.cleared: Final = Sketch(
-            self.words[SharedHeader.CLEARED : SharedHeader.CLEARED + 2],
-            words(at.MARKS_AT, at.MARKS),
-        )
         self.closures: Final = Closures(
             self.words[SharedHeader.CLOSED_UNTIL :][:CLOSURE_WORDS]
         )
@@ -145,6 +146,12 @@ class Shared:
             words(at.TAGS_AT, slots),
             self.words[SharedHeader.TAG_STATE : SharedHeader.TAG_STATE + 8],
             whole[at.TAGS_AT + 8 * slots :].cast("Q"),
+        )
+        self.cleared: Final = Clears(
+            self.words[SharedHeader.CLEARED : SharedHeader.CLEARED + 2],
+            words(at.MARKS_AT, at.MARKS),
+            self.words[SharedHeader.CLEARS : SharedHeader.CLEARS + 3],
+            self.tags,
         )
 
     @classmethod
@@ -341,10 +348,26 @@ class Shared:
         self._publish_marks()
 
     def covers_key(self, version: int, key: bytes) -> bool:
-        """Return whether a clear at *version* or above covers the full *key*."""
+        """Return whether a clear at *version* or above may cover the full *key*."""
         if version >= self.words[SharedHeader.CLEARED]:
             return False
-        return self.cleared.covers(version, map(xxh3_64_intdigest, list_caches(key)))
+        return self.cleared.covers(version, _hash_names(key))
+
+    def is_cleared(self, version: int, key: bytes) -> bool:
+        """Return whether a clear covers an entry that is indexed, and not retired."""
+        if version >= self.words[SharedHeader.CLEARED]:
+            return False
+        return self.cleared.covers_stored(version, _hash_names(key))
+
+    def covers_arrival(self, version: int, sent: int, key: bytes, value: bytes) -> bool:
+        """Return whether an entry's sender may have missed a clear or one of its tags.
+
+        It knew of those before the version *sent*.
+        """
+        if self.tags.covers(sent, tags_of(value)):
+            return True
+        is_older = version < self.words[SharedHeader.CLEARED]
+        return is_older and self.cleared.covers_arrival(version, sent, _hash_names(key))
 
     def covers_load(self, born: int, key: bytes, value: bytes) -> bool:
         """Return whether a clear or tag invalidated a load that began at *born*."""
@@ -389,6 +412,10 @@ class Shared:
 
 
 assert Words.MAGIC == SharedHeader.MAGIC
+
+
+def _hash_names(key: bytes) -> Iterable[int]:
+    return map(xxh3_64_intdigest, list_caches(key))
 
 
 @lru_cache(8)

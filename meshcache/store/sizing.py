@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.index import MOVING
 from meshcache.store.layout import WAYS, Words, index_end
@@ -30,14 +29,23 @@ _CROWDED: Final = 22
 _SPARSE: Final = 8
 """Entries in four sets, above which the index doubles and below which it halves."""
 
+_RESERVED_WEIGHT: Final = 3
+"""An entry with a reservation counts so many times, because a set that is full of such
+entries must evict one. With this weight, a set has under two of them on average."""
+
 _SPLITS: Final = 8
 _MERGES_MIN: Final = 16
 _MERGES_MAX: Final = 128
 _BYTES_PER_MERGE: Final = 128
 """Sets that one write splits or merges. A larger write merges more."""
 
-_ENTRIES: Final = Words.COUNTERS + Counted.ENTRIES
 _U64: Final = 2**64 - 1
+
+
+def _measure_load(entries: Entries) -> int:
+    stored = entries.count_entries()
+    reserved = min(entries.words[Words.RESERVED_ENTRIES], stored)
+    return stored + (_RESERVED_WEIGHT - 1) * reserved & _U64
 
 
 def plan_growth(entries: Entries) -> int:
@@ -46,7 +54,7 @@ def plan_growth(entries: Entries) -> int:
     if used == index.most:
         return 0
     target = index.round_up(used + 1)
-    return target if 4 * entries.words[_ENTRIES] > _CROWDED * (target // 2) else 0
+    return target if 4 * _measure_load(entries) > _CROWDED * (target // 2) else 0
 
 
 def split_sets(entries: Entries, target: int) -> None:
@@ -69,7 +77,7 @@ def merge_sets(entries: Entries, size: int, now: float) -> None:
     index, words = entries.index, entries.words
     for _ in range(min(_MERGES_MIN + size // _BYTES_PER_MERGE, _MERGES_MAX)):
         used = index.count_sets()
-        is_sparse = 4 * words[_ENTRIES] < _SPARSE * index.round_up(used)
+        is_sparse = 4 * _measure_load(entries) < _SPARSE * index.round_up(used)
         if used == index.least or not is_sparse or now < words[Words.SCAN_UNTIL]:
             return
         if not _merge_last_set(entries, used - 1, now):

@@ -29,9 +29,10 @@ from meshcache.store.access import (
     Reserve,
     StoreSteps,
 )
-from meshcache.store.accounts import Usage, count_application_entries, sum_usage
+from meshcache.store.accounts import Usage, sum_usage
 from meshcache.store.backups import BackupTable
 from meshcache.store.blocks import Selection
+from meshcache.store.clears import Settlement
 from meshcache.store.coherence.copies import Copies, CopySpace
 from meshcache.store.coherence.readers import Readers, Renewal
 from meshcache.store.coherence.stamps import CopyStamps
@@ -444,9 +445,9 @@ class Store:
         return 0, found
 
     def sweep(self) -> StoreSteps[None]:
-        """Remove the entries of closed partitions, in short steps.
+        """Remove the entries of closed partitions, and retire cleared ones, in steps.
 
-        Such entries are dead already. They have to be gone before the partition comes
+        The first are dead already. They have to be gone before the partition comes
         back, or they would become visible again.
 
         Raises:
@@ -469,11 +470,6 @@ class Store:
     def has_entries(self) -> bool:
         """Whether any segment has an entry, even a dead one."""
         return any(words[Words.COUNTERS + Counted.ENTRIES] for words in self.headers)
-
-    def discount_entries(self, count: int) -> int:
-        """Return about how many of *count* entries the application would miss."""
-        total = sum(words[Words.COUNTERS + Counted.ENTRIES] for words in self.headers)
-        return -(-count * count_application_entries(self.headers) // max(total, 1))
 
     def count_unreserved(self) -> int:
         """Return the bytes by which the segments may still grow."""
@@ -568,7 +564,24 @@ class Store:
 
     def clear(self, cache: bytes, wall_ns: int, up_to: int = 0) -> StoreSteps[None]:
         """Invalidate the entries and loads of *cache*: all, or *up_to* a version."""
-        return self._mark(partial(self.mark_cleared, cache, wall_ns, up_to))
+        yield from self._scrub_tags(1)
+        yield from self._mark(partial(self.mark_cleared, cache, wall_ns, up_to))
+
+    def settle_clears(self) -> StoreSteps[None]:
+        """Retire the entries of cleared caches, so that the marks may be forgotten.
+
+        Raises:
+            LockUnavailable: a lock's holder is paused, and nothing is settled.
+        """
+        cleared, begun = self.shared.cleared, list[Settlement]()
+        # Release 0.9 does not sweep the entries that it moves when the index shrinks.
+        scans = [Scan(header, _POSITION_BITS, monotonic()) for header in self.headers]
+        yield from self.with_shared_lock(
+            lambda: begun.append(cleared.begin_settlement())
+        )
+        yield from self.sweep()
+        if all(scan.is_complete(scan.slots) for scan in scans):
+            yield from self.with_shared_lock(partial(cleared.end_settlement, *begun))
 
     def mark_cleared(self, cache: bytes, wall_ns: int, up_to: int = 0) -> None:
         """Do `clear` for a caller that holds the lock of the shared part."""
@@ -593,11 +606,14 @@ class Store:
             yield from self._mark(partial(mark, batch))
 
     def _scrub_tags(self, marks: int) -> StoreSteps[None]:
-        """Advance the scrub before *marks* tags are marked; see tags.py.
+        """Advance the scrub before *marks* tags or caches are marked; see tags.py.
 
         The scrub keeps pace with the table and ends when that is three quarters full. A
         segment whose lock is stuck is skipped.
         """
+        if self.shared.cleared.must_settle:
+            with suppress(LockUnavailable):
+                yield from self.settle_clears()
         tags = self.shared.tags
         epoch, used = tags.state[TagWord.EPOCH], tags.state[TagWord.COUNT]
         share = min((used + marks) / tags.capacity * 4 / 3, 1.0)

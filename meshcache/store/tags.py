@@ -1,4 +1,4 @@
-"""Invalidation of many entries at once, by tag or by cache name.
+"""Invalidation of many entries at once, by tag. clears.py does the same for caches.
 
 An invalidation writes a *mark*: entries with that tag are dead up to that version. Its
 cost does not depend on how many entries have the tag.
@@ -6,7 +6,7 @@ cost does not depend on how many entries have the tag.
 **The sketch** holds every mark in fixed memory, in two slots for each tag (a count-min
 sketch of maxima; Cormode and Muthukrishnan, J. Algorithms 55, 2005). It never misses an
 invalidation, but after k other marks in n slots it reports a false one with a chance of
-about (2k/n) squared. That is enough for cache names, which are few.
+about (2k/n) squared.
 
 **Tags are exact.** Their recent marks are also kept in a hash table with two halves.
 While one half fills, a *scrub* checks the stored tagged entries against the other and

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import random
 import sys
+from array import array
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import pytest
 
-from meshcache.clock import time_ns
-from meshcache.hashing import key_hash
+from meshcache.clock import monotonic, time_ns
+from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.resize import resize_if_needed
 from meshcache.host.stores import open_store
 from meshcache.store.changes import DONE, Clock, apply_write
-from meshcache.store.layout import CLOSED, SharedHeader
-from meshcache.store.partitions import PartitionEvent, State, apply_event, state_of
+from meshcache.store.layout import SharedHeader
+from meshcache.store.partitions import STATE_BITS, State
 from meshcache.store.segment import Code, look_in_segment
 from meshcache.wire.messages import Change, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
@@ -21,6 +25,11 @@ GROW = """
 resize_if_needed(place)
 assert read(place, b'c\\x001') == b'value of c\\x001'
 write(place, b'c\\x00new', b'theirs')
+"""
+RESIZE_OFTEN = """
+for factor in (30, 17, 40, 20, 25):
+    place.store.shared.processes[4 * (place.store.me & 0xFFFF) + 1] = factor * SIZE
+    resize_if_needed(place)
 """
 KEYS = [b"c\0%d" % number for number in range(300)]
 
@@ -95,16 +104,102 @@ def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
     place.leave()
 
 
-def test_replicas_that_a_resize_drops_do_not_count_as_complete(path):
+@pytest.mark.parametrize("state", [*State][1:], ids=lambda state: state.name)
+def test_a_resize_keeps_the_entries_and_versions_of_each_state(path, state):
     place = opened(open_store(path, SIZE))
-    floors = place.store.shared.floors
-    floors[0] = apply_event(CLOSED, PartitionEvent.COPY, 0)
-    floors[-1] = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
-    place.store.shared.processes[1] = 2 * SIZE
+    store = place.store
+    for key in KEYS:
+        write(place, key, b"kept")
+    store.shared.floors[:] = array("Q", [STATE_BITS[state]]) * PARTITIONS
+    before = [store.get_any_state(key, 0) for key in KEYS]
+    store.shared.processes[1] = 2 * SIZE
     resize_if_needed(place)
 
-    states = [state_of(floors[partition]) for partition in (0, 1, -1)]
-    assert states == [State.AWAY, State.HELD, State.AWAY]
+    assert (2 * SIZE, state) == (size_of(place), store.shared.get_state(0))
+    assert None not in before
+    assert before == [store.get_any_state(key, 0) for key in KEYS]
+    place.leave()
+
+
+@pytest.mark.parametrize("factor", [0.6, 2])
+def test_a_scan_that_a_resize_interrupts_misses_no_key(path, factor):
+    place = opened(open_store(path, 2 * SIZE))
+    for key in KEYS:
+        write(place, key, b"kept")
+    cursor, found = place.store.walk(0, b"\xff" * (PARTITIONS // 8), 0, 1500)
+    place.store.shared.processes[1] = int(2 * SIZE * factor)
+    resize_if_needed(place)
+    while cursor:
+        cursor, more = place.store.walk(cursor, b"\xff" * (PARTITIONS // 8), 0, 1500)
+        found += more
+
+    assert {*KEYS} == {entry[0] for entry in found}
+    place.leave()
+
+
+def test_a_smaller_store_keeps_the_best_entries_and_counts_the_others(path, caplog):
+    place = opened(open_store(path, 4 * SIZE))
+    small, pages = KEYS[:100], [b"pages\0%d" % number for number in range(1000)]
+    for key in (*small, *pages):
+        write(place, key, b"small" if key in small else bytes(3000))
+    for key in pages[::20]:
+        read(place, key)
+    for segment in place.store.segments:
+        segment.survey(monotonic())
+    place.store.shared.processes[1] = SIZE
+    resize_if_needed(place)
+
+    assert None not in [read(place, key) for key in small + pages[::20]]
+    (warning,) = caplog.records
+    assert 500 < warning.args[0] == [read(place, key) for key in pages].count(None)
+    place.leave()
+
+
+def test_a_resize_without_memory_keeps_the_store_and_warns(path, monkeypatch, caplog):
+    place = opened(open_store(path, SIZE))
+    for key in KEYS:
+        write(place, key, b"kept")
+    files = sorted(place.path.iterdir())
+    with monkeypatch.context() as patch:
+        patch.setattr("meshcache.host.files._is_on_disk", lambda _fd: False)
+        patch.setattr("meshcache.host.files.read_free_memory", lambda _folder: 0)
+        place.store.shared.processes[1] = 2 * SIZE
+        resize_if_needed(place)
+
+    assert (SIZE, files) == (size_of(place), sorted(place.path.iterdir()))
+    assert {b"kept"} == {read(place, key) for key in KEYS}
+    assert "free some shared memory" in caplog.text
+    place.leave()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_writes_go_on_and_are_kept_while_a_sibling_resizes_again_and_again(path):
+    place, rng = opened(open_store(path, 16 * SIZE)), random.Random(1)
+    keys = [b"c\0%d" % number for number in range(30_000)]
+    stored = dict.fromkeys(keys, b"first")
+    for key in keys:
+        write(place, key, b"first")
+    has_ended = Event()
+
+    def resize_in_sibling():
+        try:
+            with another(path, RESIZE_OFTEN, size=17 * SIZE):
+                pass
+        finally:
+            has_ended.set()
+
+    with ThreadPoolExecutor(1) as pool:
+        resizing = pool.submit(resize_in_sibling)
+        while not has_ended.is_set():
+            key = rng.choice(keys)
+            stored[key] = rng.choice([None, rng.randbytes(rng.randrange(100))])
+            assert Code.VERSION < write(place, key, stored[key])
+        resizing.result()
+    place.store.follow_resizes()
+
+    assert size_of(place) == 25 * SIZE
+    assert stored == {key: read(place, key) for key in keys}
     place.leave()
 
 
@@ -130,7 +225,7 @@ def test_no_moment_of_a_resize_makes_a_stored_key_look_absent(path):
         write(place, key, b"kept")
 
     def read_at_each_line(frame, _event, _argument):
-        if frame.f_code.co_name != "move":
+        if frame.f_code.co_name != "finish":
             return None
         for key in keys:
             found = look_in_segment(store.segments, store.shared, key, key_hash(key), 0)

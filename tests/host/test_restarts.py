@@ -23,6 +23,7 @@ from meshcache.host import memory, preparation, resize, seals
 from meshcache.host.stores import remove_idle_stores
 from meshcache.lifecycle.servers.workers import watcher
 from meshcache.lifecycle.stores import open_host_store
+from meshcache.store import reserves
 
 pytestmark = pytest.mark.slow
 
@@ -574,13 +575,14 @@ def test_a_resize_that_waits_for_the_cpu_loses_nothing(machine, monkeypatch, unt
     assert (SESSIONS, []) == (machine.read(), machine.take_warnings())
 
 
-def test_a_reload_that_has_no_time_to_resize_counts_its_losses(
-    machine, monkeypatch, until
+def test_a_rebuild_that_has_no_time_still_copies_what_is_reserved(
+    machine, change, monkeypatch
 ):
+    monkeypatch.setattr(reserves, "_declared", {})
+    reserves.declare_reservation("sessions", 1_000_000)
     machine.populate()
-    monkeypatch.setattr(preparation, "_has_room", lambda *_: False)
-    monkeypatch.setattr("meshcache.host.resize.COPY_SECONDS", -1)
-    with machine.node(max_bytes="12MB") as node:
-        until(lambda: node.stats()["store"]["max_bytes"] == 12_000_000)
+    monkeypatch.setattr(preparation, "REBUILD_SECONDS", 0)
 
-    machine.expect_discard("a resize had no time")
+    assert SESSIONS == machine.read(**change())
+    (warning,) = machine.take_warnings()
+    assert "delayed the start" in warning

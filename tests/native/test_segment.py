@@ -163,6 +163,7 @@ class Twins:
                 bench.shared.mark_tags([RED, *others], version)
         self.do("scrub")
         self.do("survey", self.now)
+        self.do("rank_slots", self.now)
         if what == 3:
             # Some partitions go to another host, and what there was of others is freed.
             for partition in range(PARTITIONS // SEGMENTS):

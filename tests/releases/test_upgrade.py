@@ -202,6 +202,32 @@ def test_reads_and_invalidations_cross_both_ways(start, previous, own_host, nati
         assert 0 == application("sum(node.stats()['garbage'].values())")
 
 
+def test_both_releases_share_a_full_store_and_their_clears_cross(start, previous):
+    both = old, new = [start(r, max_bytes="8MB") for r in (previous, CHECKOUT)]
+    settle(*both)
+    sessions = "cache('sessions', reserve='2MB')"
+    count_sessions = f"len({sessions}.get_many(range(3000)))"
+    new(f"{sessions}.set_many(dict.fromkeys(range(3000), bytes(400)))")
+
+    for writer, other in (both, both[::-1], both):
+        populate(writer)
+        invalidate(other)
+        # The table of recent invalidations forgets that clear.
+        writer("[caches['kept'].invalidate_tags(str(n)) for n in range(1200)] and 0")
+        for application in both:
+            expect_invalidated(application)
+        writer("cache('pages').set_many(dict.fromkeys(range(500), bytes(20_000)))")
+        assert [3000, 3000] == [application(count_sessions) for application in both]
+
+    populate(new)
+    invalidate(old)
+    old.stop()
+    new.expect("cache('x').region.bind().store.shared.cleared.should_settle", False, 30)
+    new("[cache(f'tenant {n}').clear() for n in range(8000)] and 0")
+    expect_invalidated(new)
+    assert 3000 == new(count_sessions)
+
+
 @pytest.mark.parametrize(
     ("own_host", "replicas"),
     [

@@ -194,7 +194,7 @@ def test_locks_are_never_evicted(bench, size, count):
 
 
 def test_locks_beyond_the_limit_are_refused_until_some_expire(bench):
-    wanted = keys(b"meshcache.locks", 200)
+    wanted = keys(b"meshcache.locks", 300)
     codes = [bench.put(key, b"token", expires=bench.now + 5) for key in wanted]
     granted = codes.index(Code.TOO_LARGE)
 
@@ -202,6 +202,17 @@ def test_locks_beyond_the_limit_are_refused_until_some_expire(bench):
     assert Code.VERSION < bench.put(wanted[0], b"token", expires=bench.now + 50)
     bench.now += 6
     assert Code.VERSION < bench.put(wanted[-1], b"token")
+
+
+@slow_in_python
+@pytest.mark.release_unless(make=["compiled"])
+def test_expired_locks_among_many_entries_never_keep_a_new_one_out(make):
+    bench = make(16_000_000)
+    fill(bench, b"rows", 20_000, b"")
+    for number in range(1000):
+        bench.now += 1
+        key = b"meshcache.locks\0%4000d" % number
+        assert Code.VERSION < bench.put(key, b"token", expires=bench.now + 40)
 
 
 def test_overwriting_a_large_value_counts_no_eviction(bench):

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import logging
+from itertools import islice
 
 import pytest
 
-from meshcache import Cache, ConfigError
+from meshcache import Cache, ConfigError, ValueTooLarge
 from meshcache.clock import monotonic
-from meshcache.host.pressure import warn_if_too_small
-from meshcache.host.resize import rank_keys
+from meshcache.hashing import key_hash
+from meshcache.host.pressure import warn_if_reserved_evicted, warn_if_too_small
 from meshcache.host.stores import open_private_store
 from meshcache.store import reserves
 from meshcache.store.accounts import hash_cache
 from meshcache.store.counters import Counted
-from meshcache.store.entries import Entries
-from meshcache.store.layout import RESERVATIONS, SharedHeader
+from meshcache.store.index import Index
+from meshcache.store.layout import MAIN, RESERVATIONS, Ring, SharedHeader
 from meshcache.store.reserves import declare_reservation, renew_reservations
+from meshcache.store.segment import Code
 from meshcache.testing import isolated
 from tests.host.test_stores import opened, write
 from tests.store.conftest import slow_in_python
-from tests.store.test_eviction import CAPACITY, count_stored, counter, fill, usage
+from tests.store.test_eviction import (
+    CAPACITY,
+    count_stored,
+    counter,
+    fill,
+    header,
+    usage,
+)
 
 PAGE = bytes(4000)
 SIXTEENTH = CAPACITY // 16
@@ -96,14 +105,14 @@ def test_other_caches_use_what_a_reservation_does_not(bench):
     assert CAPACITY - 20 < count_stored(bench, fill(bench, b"pages", 600))
 
 
-def test_reservations_together_get_at_most_half_of_the_memory(bench):
+def test_reservations_together_get_about_half_of_the_memory(bench):
     reserve(bench, b"a", 0.9)
     reserve(bench, b"b", 1000, row=1)
     kept = fill(bench, b"a", 200) + fill(bench, b"b", 200)
 
     newest = crawl(bench)
 
-    assert 0.4 * CAPACITY < count_stored(bench, kept) < 0.6 * CAPACITY
+    assert 0.4 * CAPACITY < count_stored(bench, kept) < 0.65 * CAPACITY
     assert 5 == count_stored(bench, newest)
 
 
@@ -129,11 +138,121 @@ def test_a_long_run_of_kept_entries_outlasts_the_budget_of_a_write(make):
     assert 1500 == count_stored(bench, counters)
 
 
-def test_a_value_that_needs_the_whole_ring_is_still_stored(bench):
+@pytest.mark.parametrize(("cache", "is_stored"), [(b"pages", 0), (b"sessions", 1)])
+def test_a_value_that_needs_the_whole_ring_displaces_only_its_own_reservation(
+    bench, cache, is_stored
+):
     reserve(bench, b"sessions", 0.5)
-    fill(bench, b"sessions", 200)
+    others = fill(bench, b"sessions", 180) + fill(bench, b"others", 50)
+
+    code = bench.put(cache + b"\0large", bytes(120_000))
+
+    assert (
+        is_stored == (code > Code.VERSION) == count_stored(bench, [cache + b"\0large"])
+    )
+    assert is_stored == (count_stored(bench, others) < 230)
+    assert is_stored == bool(counter(bench, Counted.RESERVED))
+
+
+def test_a_value_that_needs_the_whole_ring_displaces_expired_reserved_entries(bench):
+    reserve(bench, b"sessions", 0.5)
+    fill(bench, b"sessions", 180, expires=bench.now + 1)
+    fill(bench, b"others", 20)
+    bench.now += 2
 
     assert 1 == count_stored(bench, fill(bench, b"pages", 1, bytes(120_000)))
+
+
+@slow_in_python
+@pytest.mark.release_unless(make=["compiled"])
+def test_expired_entries_do_not_count_against_a_reservation(make):
+    bench = make(16_000_000)
+    reserve(bench, b"sessions", 2.4)
+    sessions = fill(bench, b"sessions", 1000)
+    for turn in range(600):
+        bench.now += 1
+        bench.put(b"pages\0%d" % turn, bytes(20_000))
+        for number in range(20):
+            key = b"sessions\0%d.%d" % (turn, number)
+            bench.put(key, bytes(400), expires=bench.now + 1)
+
+    assert (1000, 0) == (
+        count_stored(bench, sessions),
+        counter(bench, Counted.RESERVED),
+    )
+
+
+def test_a_cache_over_its_reservation_shrinks_to_it_and_counts_its_losses(bench):
+    reserve(bench, b"sessions", 0.2)
+    sessions = fill(bench, b"sessions", 200)
+
+    crawl(bench)
+
+    assert 0.2 * CAPACITY < (left := count_stored(bench, sessions)) < 0.3 * CAPACITY
+    assert 200 - left == counter(bench, Counted.RESERVED)
+
+
+def test_a_reservation_comes_first_if_the_rings_cannot_grow(make):
+    bench = make(4_000_000)
+    reserve(bench, b"sessions", 2)
+    header(bench)[MAIN + Ring.SIZE] = header(bench)[MAIN + Ring.ROOM] = 400_000
+    sessions = fill(bench, b"sessions", 650)
+
+    newest = crawl(bench, 400)
+
+    assert 655 == count_stored(bench, sessions + newest)
+
+
+@pytest.mark.parametrize("is_declared_late", [False, True])
+def test_a_reservation_holds_when_other_names_have_taken_all_accounts(
+    bench, is_declared_late
+):
+    for tenant in range(100):
+        fill(bench, b"tenant%d" % tenant, 1, b"")
+    sessions = fill(bench, b"sessions", 100 * is_declared_late)
+    reserve(bench, b"sessions", 0.4)
+    sessions += fill(bench, b"sessions", 1 if is_declared_late else 100)
+
+    crawl(bench)
+
+    assert len(sessions) == count_stored(bench, sessions)
+    assert 100 == usage(bench)["sessions"].entries
+
+
+def list_keys_of_one_set(bench, cache, count):
+    index = Index(bench.memory)
+    named = (b"%s\0%d" % (cache, number) for number in range(10**6))
+    found = (key for key in named if not index.find_set(key_hash(key), index.most))
+    return [*islice(found, count)]
+
+
+def test_a_full_set_of_the_index_gives_up_a_share_before_a_reservation(bench):
+    reserve(bench, b"sessions", 0.4)
+    sessions = list_keys_of_one_set(bench, b"sessions", 16)
+    small, page = list_keys_of_one_set(bench, b"small", 2)
+    for key in (*sessions[:15], small):
+        bench.put(key)
+    bench.segment.survey(bench.now)
+    bench.get(small)
+
+    bench.put(sessions[15])
+    assert (16, 0) == (count_stored(bench, sessions), count_stored(bench, [small]))
+    assert Code.VERSION < bench.put(page)
+    assert (16, 0) == (count_stored(bench, sessions), count_stored(bench, [page]))
+    assert 2 == counter(bench, Counted.CONFLICTS) == usage(bench)["small"].evictions
+
+
+@slow_in_python
+def test_the_index_stays_roomy_for_reserved_entries_beside_large_pages(make):
+    bench = make(16_000_000)
+    reserve(bench, b"sessions", 9)
+    fill(bench, b"pages", 600, bytes(20_000))
+    index = Index(bench.memory)
+    assert 8 * index.count_sets() <= index.most
+
+    fill(bench, b"sessions", 3000, bytes(100))
+
+    assert 3000 / index.count_sets() < 2
 
 
 @slow_in_python
@@ -144,13 +263,6 @@ def test_tiny_entries_that_fill_the_index_spare_a_small_cache(bench):
 
     assert 500 < counter(bench, Counted.CONFLICTS)
     assert 20 == count_stored(bench, sessions)
-
-
-def test_a_resize_copies_a_small_cache_first(bench):
-    sessions = fill(bench, b"sessions", 20)
-    crawl(bench)
-
-    assert set(sessions) == set([*rank_keys(Entries(bench.shared, bench.memory))][:20])
 
 
 # --- reservations -------------------------------------------------------------------
@@ -220,6 +332,35 @@ def test_a_store_that_evicts_much_warns_once_a_day_with_the_remedy(caplog):
     assert 2 == count_warnings(100, now=90_001)
     for text in ("'pages'", "max_bytes (now 2MB)", "reserve="):
         assert text in caplog.messages[0]
+
+
+def test_evicting_reserved_entries_warns_once_an_hour_with_the_remedy(caplog):
+    handle = opened(open_private_store(2_000_000))
+    declare_reservation("sessions", 200_000)
+    renew_reservations(handle.store, 1)
+
+    def count_warnings(cache, entries, now):
+        for number in range(entries):
+            write(handle, b"%s\0%d-%d" % (cache, now, number), PAGE)
+        warn_if_reserved_evicted(handle.store, now)
+        return len(caplog.messages)
+
+    assert 0 == count_warnings(b"sessions", 20, 1) + count_warnings(b"pages", 500, 2)
+    assert [1, 1] == [count_warnings(b"sessions", 300, now) for now in (3, 3000)]
+    assert [2, 2] == [count_warnings(b"sessions", 0, now) for now in (4000, 9000)]
+    counted = sum(record.args[0] for record in caplog.records)
+    assert counted == handle.store.usage()["sessions"].evictions
+    assert counted == handle.store.stats(1)["evicted_reserved"]
+    for text in ("'sessions'", "max_bytes (now 2MB)", "reserve="):
+        assert text in caplog.messages[0]
+
+
+@pytest.mark.slow
+def test_a_lock_that_finds_no_room_is_refused_with_advice_about_locks():
+    with isolated(max_bytes="2MB"):
+        locks = (Cache("jobs").lock(f"{number:200}") for number in range(1000))
+        with pytest.raises(ValueTooLarge, match="release locks sooner"):
+            [lock.acquire(blocking=False) for lock in locks]
 
 
 def test_many_variants_of_one_call_do_not_make_an_empty_store_full(make_node, caplog):

@@ -25,7 +25,7 @@ from meshcache.store.backups import BackupState
 from meshcache.store.displaced import count_evictions, record_displaced
 from meshcache.store.partitions import State, encode_words, pack, split_by_segment
 from meshcache.store.store import LockUnavailable, StoreSteps
-from meshcache.store.stream import PASS_SHIFT, apply_blocks
+from meshcache.store.stream import COLD_PASS, PASS_SHIFT, apply_blocks
 from meshcache.wire.blocks import LOGGED
 from meshcache.wire.messages import Data, PartitionsTaken
 from meshcache.wire.replication import (
@@ -36,9 +36,6 @@ from meshcache.wire.replication import (
 )
 
 ACTIVE_LANES: Final = 2
-
-HOT_PASSES: Final = 2
-"""The passes of a draining host's snapshot that have entries which were read."""
 
 POLL_INTERVAL: Final = 0.01
 """Seconds between log requests of waiting lanes, over all lanes of a stream."""
@@ -59,7 +56,7 @@ class Lane:
         release: the tokens of the partitions that the next request takes over.
         remaining: the source's estimate of the bytes to come; None before a reply.
         failures: the times of the failures since the last success.
-        is_hot_only: whether the snapshot ends after the entries that were read.
+        is_hot_only: whether the snapshot ends after the reserved and read entries.
     """
 
     partitions: list[int]
@@ -82,7 +79,7 @@ class Lane:
 
     @property
     def priority(self) -> int:
-        """Lower runs first: finished snapshots, then those with hotter entries left."""
+        """Lower runs first: finished snapshots, then those with better entries left."""
         return -1 if self.has_snapshot else self.cursor.scan >> PASS_SHIFT
 
     def remove(self, partitions: Iterable[int]) -> None:
@@ -246,7 +243,7 @@ class Follower(ABC):
 
         def on_applied(_none: None) -> None:
             lane.cursor, lane.caught_up = data.cursor, data.caught_up
-            if lane.is_hot_only and lane.priority >= HOT_PASSES:
+            if lane.is_hot_only and lane.priority >= COLD_PASS:
                 lane.cursor = lane.cursor._replace(scan=SNAPSHOT_DONE)
             lane.busy, lane.remaining, lane.failures = False, data.remaining, []
             if not lane.partitions:

@@ -1,7 +1,7 @@
 """Estimates of the entries and bytes that remain to be replicated. Thread-safe.
 
-The store does not count by partition, so these assume that a segment's entries are
-spread evenly over the partitions that it has.
+The store does not count by partition, so most of these assume that a segment's entries
+are spread evenly over the partitions that it has.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.sets import count_members
+from meshcache.store.headroom import sample_entries
 from meshcache.store.store import Store
 
 AMPLE_SHARE: Final = 0.2
@@ -36,11 +37,18 @@ def estimate_snapshot(
 
 
 def count_owned_entries(store: Store) -> int:
-    """Return about how many entries no other host has taken over."""
+    """Return roughly how many entries no other host has taken over, dead or live."""
     return sum(
         estimate_snapshot(store, segment, _read_states(store, segment).here)[0]
         for segment in range(len(store.segments))
     )
+
+
+def count_entries_left(store: Store, now: float) -> int:
+    """Return about how many of those the application would miss, from a sample."""
+    is_here = States(store.shared.read_floors()).is_here
+    samples = (sample_entries(store, n, now) for n in range(len(store.segments)))
+    return sum(weight * is_here[p] for weight, found in samples for _, p in found)
 
 
 def measure_live_bytes(store: Store) -> int:

@@ -6,6 +6,7 @@ import pytest
 
 from meshcache.engine.replication import follower
 from meshcache.hashing import partition_of
+from meshcache.store.accounts import hash_cache
 from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import KEYS, join, some_copied, values
 
@@ -74,6 +75,69 @@ def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
     assert left[0] > 0
     (warning,) = caplog.records
     assert values(mesh, 1).count(None) == pytest.approx(warning.args[0], abs=2)
+
+
+def store_reserved(mesh):
+    """Store sessions and locks, beside pages that are read more; return their keys."""
+    for place in mesh.places.values():
+        place.store.shared.reservations[0] = hash_cache(b"sessions")
+        place.store.shared.reservations[1] = 200_000
+    kept = [b"sessions\0%d" % n for n in range(60)]
+    kept += [b"meshcache.locks\0%d" % n for n in range(10)]
+    for key in kept:
+        mesh.do(mesh.node_on(mesh.host_of(key)), mesh.write, key, VALUE)
+    for key in KEYS:
+        mesh.do(mesh.node_on(mesh.host_of(key)), mesh.read, key)
+    return kept
+
+
+@pytest.mark.parametrize("is_joining", [False, True])
+def test_a_shutdown_that_runs_out_of_time_saves_locks_and_reserved_entries_first(
+    world, monkeypatch, caplog, is_joining
+):
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 300)
+    mesh = world()
+    start(mesh, 2 - is_joining, hosts=2 - is_joining)
+    kept = store_reserved(mesh)
+
+    def await_entries(count):
+        count += stat(mesh, 1, "entries_arrived")
+        mesh.simulator.advance_until(
+            lambda: stat(mesh, 1, "entries_arrived") >= count, within=10.0, every=0.001
+        )
+
+    if is_joining:  # The new host has begun to fetch its share in any order.
+        mesh.add_worker("host-1")
+        await_entries(5)
+    ledger = mesh.runtime(mesh.simulator.seats[0]).recovery.ledger
+    left = mesh.stop_worker(mesh.simulator.seats[0])
+    await_entries(150 if is_joining else 60)
+    ledger.cutoff = 1
+    mesh.simulator.advance_until(lambda: left, within=10.0)
+
+    assert {VALUE} == {mesh.do(1, mesh.read, key) for key in kept}
+    (warning,) = caplog.records
+    assert 20 < values(mesh, 1).count(None) == pytest.approx(warning.args[0], abs=5)
+
+
+def test_a_new_backup_gets_locks_and_reserved_entries_first(world, monkeypatch):
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 300)
+    mesh = world(replicas=1)
+    start(mesh, 3, hosts=3)
+    kept = store_reserved(mesh)
+    mesh.simulator.advance(1.5)
+    stores = [mesh.places[f"host-{n}"].store for n in range(2)]
+
+    def count_single(keys):
+        return sum(not all(s.get_any_state(key, 0) for s in stores) for key in keys)
+
+    mesh.stop_host("host-2")
+    assert count_single(kept) > 20
+    mesh.simulator.advance_until(
+        lambda: not count_single(kept), within=30.0, every=0.001
+    )
+
+    assert count_single(KEYS) > len(KEYS) // 3
 
 
 @pytest.mark.release

@@ -22,7 +22,7 @@ def mesh(world):
 
 
 def stall_snapshots(patch):
-    patch.setattr(StreamReader, "read_snapshot", lambda _self, _batch, _n, at, _: at)
+    patch.setattr(StreamReader, "read_snapshot", lambda _self, _batch, _n, at, *_: at)
 
 
 def test_a_read_waits_for_a_paused_owner_whose_backup_is_filling(mesh, monkeypatch):

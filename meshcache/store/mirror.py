@@ -1,0 +1,146 @@
+"""Copy a segment to one of another size, while processes write to it.
+
+The copy is made in *rounds* over the source's index, of which only the last holds the
+source's lock. A table, `placed`, has the offset of each slot's copy. A round compares
+each entry's header with that of its copy, removes the copy if they differ, and copies
+the entries that have none. So the last round leaves an exact copy, whatever has changed
+an entry in between, and it is short, because it has little left to copy.
+
+The target never evicts or moves an entry, so those offsets stay valid. What does not
+fit is left out, which is why the first rounds take the best entries (worth.py).
+
+`native/mirror.h` is the compiled version.
+"""
+
+from __future__ import annotations
+
+from array import array
+from itertools import compress, count
+from operator import or_
+from typing import Final, NamedTuple
+
+from meshcache.codec.envelope import tags_of
+from meshcache.store.accounts import Worth
+from meshcache.store.counters import Counted
+from meshcache.store.entries import Entries
+from meshcache.store.layout import UNIT, WAYS
+from meshcache.store.record import (
+    ACCOUNT_SHIFT,
+    FIXED,
+    FIXED_BYTES,
+    RETIRED,
+    encode,
+    hash_of,
+)
+from meshcache.store.rings import FULL, RESERVE, TOO_LARGE
+
+SLOTS_PER_STEP: Final = 1 << 15
+
+
+class Round(NamedTuple):
+    """One pass over the source's index.
+
+    Attributes:
+        wanted: a byte for each slot, which is 0 to skip it; empty to visit all.
+        spare: bytes of the target that only locks and reserved entries may take.
+        now: monotonic seconds.
+        is_last: whether the caller holds the source's lock.
+    """
+
+    wanted: bytes
+    spare: int
+    now: float
+    is_last: bool
+
+
+def mirror(
+    source: Entries, target: Entries, placed: array[int], terms: Round, first: int
+) -> tuple[int, int, int]:
+    """Run one step of a round, from the slot *first* on.
+
+    Returns:
+        the next slot; 0, or `RESERVE` plus the ring of the target that must grow first;
+        and in the last round, the number of live entries that did not fit.
+    """
+    end, lost = min(first + SLOTS_PER_STEP, len(placed)), 0
+    used = source.index.count_sets() * WAYS
+    visits = terms.wanted[first:end] or map(
+        or_, source.offsets[first:end], placed[first:end]
+    )
+    for slot in compress(count(first), visits):
+        offset = source.offsets[slot] if slot < used else 0
+        offset = offset if offset < source.end else 0
+        if placed[slot]:
+            if offset and _read_header(source, offset) == _read_header(
+                target, placed[slot]
+            ):
+                continue
+            _remove_copy(target, placed[slot])
+            placed[slot] = 0
+        if not offset:
+            continue
+        stored = target.count_entries()
+        if source.is_live_at(offset, terms.now):
+            code, placed[slot] = _copy(source, target, terms, offset, source.uses[slot])
+            if code >= RESERVE:
+                return slot, code, lost
+            lost += terms.is_last and stored == target.count_entries()
+        if terms.is_last and not placed[slot]:
+            source.raise_removed(offset)
+    return end, 0, lost
+
+
+def _read_header(entries: Entries, offset: int) -> tuple[int, int, int, float]:
+    """Return what identifies a record, without the flags that moving it changes."""
+    meta, summed, version, expires = FIXED.unpack_from(
+        entries.memory, entries.layout.units_at + UNIT * offset
+    )
+    return meta >> 16 << 16 | meta & RETIRED, summed, version, expires
+
+
+def _remove_copy(target: Entries, offset: int) -> None:
+    """Remove an entry without `unlink`, which needs the source's lock."""
+    if (slot := target.slot_of(hash_of(target.key_at(offset)), offset)) >= 0:
+        target.index.slots[slot] = 0
+        target.count(Counted.ENTRIES, -1)
+        target.discount(offset)
+
+
+def _copy(
+    source: Entries, target: Entries, terms: Round, offset: int, use: int
+) -> tuple[int, int]:
+    """Copy an entry; return 0 or why that was not done, and the copy's offset."""
+    key = source.key_at(offset)
+    entry = source.copy(offset, key) if key else None
+    if entry is None or not entry.expires > terms.now:
+        return TOO_LARGE, 0  # A writer has just replaced it.
+    hashed, row = hash_of(key), target.accounts.open(key)
+    size = FIXED_BYTES + len(key) + len(entry.value) + UNIT - 1 & -UNIT
+    is_kept = target.accounts.judge(row << ACCOUNT_SHIFT) >= Worth.RESERVED
+    ring, code = target.small, target.small.test_fit(size, 0)
+    if code == FULL:
+        ring = target.main
+        code = ring.test_fit(size, ring.slack + (0 if is_kept else terms.spare))
+    if code:
+        return code, 0
+    if old := target.find(key, hashed)[1]:  # The source has it in another slot now.
+        _remove_copy(target, old)
+    first = target.index.find_set(hashed, target.index.count_sets()) * WAYS
+    slot = target.find_free_slot(first)
+    if slot < 0 and is_kept and terms.is_last:
+        slot = _displace(target, first)
+    if slot < 0:
+        return TOO_LARGE, 0
+    copied = ring.append(encode(key, entry, row), size)
+    target.accounts.note_write(row, terms.now)
+    target.link(slot, hashed, copied, use, tagged=bool(tags_of(entry.value)))
+    return 0, copied
+
+
+def _displace(target: Entries, first: int) -> int:
+    """Empty a full set's last slot that is not reserved; return it, or -1."""
+    for slot in reversed(range(first, first + WAYS)):
+        if target.accounts.judge(target.metas[target.offsets[slot]]) < Worth.RESERVED:
+            target.unlink(slot)
+            return slot
+    return -1
