@@ -43,6 +43,12 @@ groups:
         annotations:
           summary: Evictions replace the whole store within ten minutes. Raise max_bytes.
 
+      - alert: MeshcacheReservedEntriesEvicted
+        expr: increase(meshcache_store_evicted_reserved_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A cache that reserves memory is losing entries. The log says which.
+
       - alert: MeshcacheInvalidationsUndelivered
         expr: meshcache_engine_outbox_pending + meshcache_engine_outbox_hosts_behind > 0
         for: 5m

@@ -17,6 +17,8 @@ tests:
       - {series: 'meshcache_cache_unstored_total{job="faulty"}', values: 0+1x60}
       - {series: 'meshcache_store_evicted_unexpired_total{job="healthy"}', values: 0+10x60}
       - {series: 'meshcache_store_evicted_unexpired_total{job="faulty"}', values: 0+200x60}
+      - {series: 'meshcache_store_evicted_reserved_total{job="healthy"}', values: 3+0x60}
+      - {series: 'meshcache_store_evicted_reserved_total{job="faulty"}', values: 0+1x60}
       - {series: 'meshcache_store_entries{job="healthy"}', values: 1000+0x60}
       - {series: 'meshcache_store_entries{job="faulty"}', values: 1000+0x60}
       - {series: 'meshcache_store_processes{job="healthy"}', values: 4+0x60}
@@ -57,4 +59,4 @@ tests:
       - expr: count by (job) (ALERTS{alertstate="firing"})
         eval_time: 1h
         exp_samples:
-          - {labels: '{job="faulty"}', value: 16}
+          - {labels: '{job="faulty"}', value: 17}
