@@ -236,7 +236,7 @@ class Lifecycle:
         if runner.has_sockets:
             self._gateways.open(self, self.config)
         _running.add(self)
-        follow_server(stop=_stop_all, stop_job=_stop_after_job, drain=_drain_all)
+        follow_server(_stop_all, _stop_after_job, stop_before_sigterm, _drain_all)
         stop_with_uvicorn(stop_before_sigterm)
         runner.maintenance.add(self._list_tasks(runner, self._publisher))
 
@@ -638,8 +638,8 @@ def _stop_after_job() -> None:
     _stop_all()
 
 
-def stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
-    """Hand over before uvicorn passes SIGTERM on.
+def stop_before_sigterm(is_fatal: bool = False) -> None:  # noqa: FBT001, FBT002
+    """Hand over before uvicorn passes SIGTERM on, or Celery restarts itself.
 
     The application's handler may end the process at once, or let it go on using caches.
     """

@@ -43,7 +43,8 @@ NEEDED = [
     *("uvicorn._captured_signals", "rq._shutdown_requested_date"),
     *("hypercorn.shutdown_event", "hypercorn.max_requests"),
     *("celery.worker_process_init", "celery.worker_process_shutdown"),
-    *("celery.worker_ready", "uwsgi.opt", "uwsgi.workers", "uwsgi.numproc"),
+    *("celery.worker_ready", "celery.worker_shutdown"),
+    *("uwsgi.opt", "uwsgi.workers", "uwsgi.numproc"),
 ]
 DISPENSABLE = ["gunicorn.spawn_worker", "uvicorn.capture_signals", "uvicorn.signal"]
 """Nothing is lost without these, so they get no warning."""

@@ -96,7 +96,9 @@ SAFE = {
         GUNICORN + "--preload --user nobody --group nogroup stock_app:wsgi",
         overlaps=True,
     ),
-    "gunicorn-gevent": Stock(GUNICORN + "-k gevent stock_app:wsgi", overlaps=True),
+    "gunicorn-gevent": Stock(
+        GUNICORN + "--config imports.py -k gevent stock_app:wsgi", overlaps=True
+    ),
     "gunicorn-uvicorn": Stock(
         GUNICORN + "-k uvicorn_worker.UvicornWorker stock_app:asgi", overlaps=True
     ),
@@ -160,6 +162,7 @@ def shop(cluster, free_port):
         found = Shop(Path(name), cluster, free_port())
         for folder in (found.at, found.place):
             folder.chmod(0o1777)
+        (found.at / "imports.py").write_text("import meshcache\n")
         (found.at / "spool").mkdir()
         (found.at / "vassals").mkdir()
         vassal = VASSAL.format(port=found.port, at=found.at)
@@ -220,7 +223,11 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
 
     with ExitStack() as stack:
         keep_busy(shop, stack, until)
-        server.signal(signal.SIGHUP)
+        if name == "celery-user":  # It cannot drop root again after a SIGHUP.
+            server.stop()
+            server = shop.start(server.process.args, MESHCACHE_SEEDS=other.me.address)
+        else:
+            server.signal(signal.SIGHUP)
         until(lambda: has_reloaded() and other.settled, 90)
         assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
         if stock.overlaps:
@@ -230,7 +237,9 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
     assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
-    assert not any(text in read_log(shop) for text in (LATE, ABRUPT, "Traceback"))
+    assert not any(
+        text in read_log(shop) for text in (LATE, ABRUPT, "Traceback", "Patch")
+    )
     if {"postfork", "hook"} & {*stock.habits.split()}:
         assert (shop.at / "forked").exists()
 

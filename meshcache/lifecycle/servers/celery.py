@@ -1,4 +1,4 @@
-"""Celery, whose pool processes end with `os._exit`, but send a signal first."""
+"""Celery, whose pool ends with `os._exit`, and which uses `exec` for a reload."""
 
 from __future__ import annotations
 
@@ -42,14 +42,16 @@ def call_in_workers(on_worker: Callable[[Callable[[], bool]], None]) -> None:
 
 @cache
 @rely_on("Celery")
-def call_at_exit(stop: Callable[[], None]) -> bool:
-    """Have each process of a pool call *stop* before it ends; true if it will."""
+def call_at_exit(stop: Callable[[], None], pause: Callable[[], None]) -> bool:
+    """Call *stop* as a pool's process ends, and *pause* as the main one does."""
 
     def on_exit(exitcode: object = None, **_: object) -> None:
         _Exit.status = exitcode
         stop()
 
-    sys.modules["celery.signals"].worker_process_shutdown.connect(on_exit, weak=False)
+    signals = sys.modules["celery.signals"]
+    signals.worker_process_shutdown.connect(on_exit, weak=False)
+    signals.worker_shutdown.connect(lambda **_: pause(), weak=False)
     return True
 
 

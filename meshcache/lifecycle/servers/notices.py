@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import NoReturn, final
+from typing import NoReturn, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.lifecycle.servers import (
@@ -26,20 +26,21 @@ from meshcache.lifecycle.servers import (
 from meshcache.lifecycle.servers.stacks import is_in, list_calls
 from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
 
+_Hook: TypeAlias = Callable[[], None]
+
 
 @final
 class _Checked:
     running_at, stopping_at = 0.0, NEVER
 
 
-def follow_server(
-    *, stop: Callable[[], None], stop_job: Callable[[], None], drain: Callable[[], None]
-) -> None:
+def follow_server(stop: _Hook, stop_job: _Hook, pause: _Hook, drain: _Hook) -> None:
     """Hook the exits that skip `atexit`. Call this whenever a node starts.
 
     Args:
         stop: stops all nodes.
         stop_job: stops them faster, because RQ's next job waits for this exit.
+        pause: stops those that have other hosts, until their next use.
         drain: hands the entries over, and leaves the nodes running.
     """
     _Checked.running_at, _Checked.stopping_at = monotonic(), NEVER
@@ -52,8 +53,8 @@ def follow_server(
         uwsgi.call_in_workers(None)
     if rq.is_work_horse(calls):
         _stop_before_os_exit(stop_job)
-    is_unhooked = "celery.signals" in sys.modules and not celery.call_at_exit(stop)
-    if is_unhooked or is_in(calls, "gunicorn.dirty.worker."):
+    is_hooked = "celery.signals" not in sys.modules or celery.call_at_exit(stop, pause)
+    if not is_hooked or is_in(calls, "gunicorn.dirty.worker."):
         _stop_before_os_exit(stop)
     for name in ("multiprocessing.util", "billiard.util"):
         if (util := sys.modules.get(name)) is not None:
@@ -61,7 +62,7 @@ def follow_server(
 
 
 @cache
-def _stop_before_os_exit(stop: Callable[[], None]) -> None:
+def _stop_before_os_exit(stop: _Hook) -> None:
     exit_now = os._exit
 
     def stop_and_exit(status: int) -> NoReturn:
