@@ -222,10 +222,11 @@ class Drainer:
         runtime = self._runtime
         is_clustered = runtime.config.seeds or runtime.has_met_host
         if is_clustered and (entries := count_entries_left(runtime.store, monotonic())):
+            seconds = f"{runtime.config.linger:.0f} s (linger)"
+            hope = f" unless it restarts with the same shared memory within {seconds}"
             _log.warning(
                 "This host is stopping with about %d entries, and no other host is "
-                "there to take them over. They are lost unless it restarts with the "
-                "same shared memory within %.0f s (linger).",
+                "there to take them over. They are lost%s.",
                 entries,
-                runtime.config.linger,
+                hope if runtime.handle.path else "",
             )

@@ -145,3 +145,17 @@ def test_one_of_three_workers_has_no_deadline_in_a_reload(monkeypatch, ages, is_
     notice = gunicorn.read_notice(100, 100, is_told=True)
 
     assert (NEVER if is_reload else 110) == notice.deadline
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_lone_stop_promises_a_restart_only_with_shared_memory(
+    make_node, free_port, caplog, is_shared
+):
+    node = make_node(seeds=[f"127.0.0.1:{free_port()}"], host_lane=is_shared)
+    node.wait_ready().cache("sessions").set("visitor", "logged in")
+
+    node.stop()
+
+    (warning,) = (text for text in caplog.messages if "They are lost" in text)
+    assert is_shared == ("same shared memory" in warning)
