@@ -127,7 +127,11 @@ def check_seed(
     if not is_greeted(address):
         message = f"the seed {address} accepts connections, but no node answers there"
         yield Problem("control port", message)
-    elif not data_port or _probe_tls(data_address, keys):
+        return
+    problem = _probe_tls(data_address, keys) if data_port else None
+    if problem and problem.check == "slow host":
+        yield problem
+    elif problem or not data_port:
         yield Problem(
             "secret",
             f"the seed {address} accepts connections but is not a member; it probably "

@@ -36,9 +36,6 @@ network split heals, and the receiver can tell whether its content is outdated.
 MIN_REDIAL_INTERVAL: Final = 1.0
 """Seconds between the attempts that skip ZeroMQ's backoff; more than a round trip."""
 
-_REFUSALS_BEFORE_WARNING: Final = (
-    2  # The first may come from a process that is exiting.
-)
 _IN: Final = int(zmq.POLLIN)
 _OUT: Final = int(zmq.POLLOUT)
 
@@ -65,6 +62,8 @@ class Link:
     is_open: bool = False  # TCP is connected.
     redialled: float = -NEVER
     refusals: int = 0
+    checked_at: float = NEVER  # The last read of its monitor before any refusal.
+    is_explained: bool = False
     queue: deque[tuple[float, bytes]] = field(default_factory=deque)
 
 
@@ -100,7 +99,7 @@ class Links:
             return None
         sockets.traffic.links_opened += 1
         link = Link(address, endpoint, dealer, monitor, plane, monotonic(), keys)
-        self.by_address[address] = link
+        self.by_address[address], link.checked_at = link, link.used
         self._register(link)
         return link
 
@@ -208,9 +207,11 @@ class Links:
             elif event is not monitors.Event.REFUSED or not self._try_next_key(link):
                 link.failed = True
                 if event is monitors.Event.REFUSED:
-                    _count_refusal(link, has_secret=self._sockets.has_secret)
+                    _count_refusal(link, self._sockets)
                 if not link.tunnelled:
                     self.report_lost(link)
+        if not link.refusals:
+            link.checked_at = monotonic()
 
     def report_connected(self, link: Link) -> None:
         """Record that a process answers on *link*."""
@@ -254,9 +255,16 @@ class Links:
             socket.close(0)
 
 
-def _count_refusal(link: Link, *, has_secret: bool) -> None:
+def _count_refusal(link: Link, sockets: Sockets) -> None:
+    """Warn once the peer has closed more handshakes than can have run out of time.
+
+    An overloaded peer closes a handshake at `handshake_timeout`, just as it closes one
+    with a wrong key. The first refusal may also come from a process that is exiting.
+    """
     link.refusals += 1
-    if link.refusals == _REFUSALS_BEFORE_WARNING and not link.established:
+    timeouts = (monotonic() - link.checked_at) / sockets.handshake_timeout
+    if link.refusals > 1 + timeouts and not (link.established or link.is_explained):
+        link.is_explained, has_secret = True, sockets.has_secret
         start_thread("refusal", partial(_explain_refusal, link, has_secret=has_secret))
 
 

@@ -69,6 +69,7 @@ class Sockets:
         self._config = config
         self.keyring: Final = keyring
         self.has_secret: Final = config.secret is not None
+        self.handshake_timeout: Final = config.handshake_timeout
         self._curves = {key: Curve(key) for key in keyring.keys if key is not None}
         key = keyring.keys[0]
         self.control: Final = Plane("control", config.control_hwm)
@@ -147,7 +148,7 @@ class Sockets:
             (zmq.SNDHWM, plane.hwm),
             (zmq.RCVHWM, plane.hwm),
             (zmq.MAXMSGSIZE, self.max_frame + CURVE_OVERHEAD),
-            (zmq.HANDSHAKE_IVL, int(self._config.handshake_timeout * 1000)),
+            (zmq.HANDSHAKE_IVL, int(self.handshake_timeout * 1000)),
             (zmq.IPV6, 1),
         ):
             socket.setsockopt(option, value)

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -25,7 +26,7 @@ from meshcache.errors import ConfigError
 from meshcache.transport import descriptors
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.links import MAX_QUEUE_AGE, MAX_QUEUED
-from meshcache.transport.sockets import FRAMES_PER_TURN
+from meshcache.transport.sockets import FRAMES_PER_TURN, Sockets
 from meshcache.transport.zeromq import ZmqTransport
 from tests.conftest import find_free_port
 from tests.transport.by_hand import (
@@ -918,6 +919,28 @@ def test_a_wrong_secret_is_reported_in_the_log(peer, caplog):
     until(lambda: "another secret" in caplog.text, bob, eve)
 
     assert 1 == caplog.text.count(bob.control)
+
+
+@pytest.mark.slow
+def test_a_handshake_that_the_peer_times_out_is_not_reported(peer, caplog, monkeypatch):
+    """The peer begins to greet as a node does, and hangs up at its time limit."""
+    # ZeroMQ's default limit is longer, so the peer's passes first.
+    monkeypatch.setattr(Sockets, "_set_limits", lambda *_: None)
+    ann, closed = peer(secret=SECRET, handshake_timeout=0.2), []
+    with closing(socket.create_server(("127.0.0.1", 0))) as slow:
+        slow.setblocking(False)
+        ann.send("{}:{}".format(*slow.getsockname()), b"anybody there?")
+
+        def has_timed_out_often() -> bool:
+            with suppress(BlockingIOError), slow.accept()[0] as connection:
+                connection.send(b"\xff")
+                time.sleep(0.2)
+                closed.append(connection)
+            return len(closed) > 5
+
+        until(has_timed_out_often, ann)
+
+    assert "" == caplog.text
 
 
 @pytest.mark.slow
