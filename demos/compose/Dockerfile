@@ -11,7 +11,7 @@ RUN echo app:x:10001: >> /etc/group
 # A new volume gets the owner that its directory has in the image.
 RUN mkdir /cache /data && chown 10001:10001 /cache /data
 WORKDIR /app
-COPY demos/compose/shop.py .
+COPY demos/compose/shop.py demos/compose/gunicorn.conf.py ./
 ARG RELEASE=1
 ENV HOME=/tmp RELEASE=$RELEASE
 USER 10001:10001

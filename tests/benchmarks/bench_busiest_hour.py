@@ -4,7 +4,7 @@
         [--caches plain backups redis] [--worker sync|threads|gevent|asyncio]
         [--threads 8] [--hosts 3] [--cores 0.25] [--rates 15 30 45 60 90]
         [--seconds 15] [--round-trip-ms 0] [--page-ms 20] [--logs FOLDER]
-        [--warm-up SECONDS] [--max-requests N] [--together]
+        [--warm-up SECONDS] [--max-requests N] [--master-imports] [--together]
 
 Hosts are network namespaces with a CPU limit; that needs root, iproute2 and cgroups.
 Each runs the shop of `tests/hosts` on two workers: Django under gunicorn, or FastAPI
@@ -34,7 +34,9 @@ The columns that need a definition:
 
 With `--max-requests`, gunicorn replaces a worker after that many requests and up to
 30 % more, and the new one imports the application. All workers begin at the same age,
-so let `--warm-up` last half of a worker's life, and `--seconds` a multiple of it.
+so let `--warm-up` last half of a worker's life, and `--seconds` a multiple of it. With
+`--master-imports`, gunicorn's master imports meshcache, as the deploy guide advises, or
+on the site with Redis its client. The application is still not preloaded.
 
 Django does not report a failed save, which shows as an old or a lost session instead.
 Lost sessions are counted once, after the last rate.
@@ -178,6 +180,12 @@ class LimitedSite(Site):
             if requests := self._options.max_requests:
                 server.append(f"--max-requests={requests}")
                 server.append(f"--max-requests-jitter={int(JITTER_SHARE * requests)}")
+            if self._options.master_imports:
+                library = "redis" if self._cache == "redis" else "meshcache"
+                config = self.lab.folder / "gunicorn.conf.py"
+                if not config.exists():  # An earlier host may be reading it.
+                    config.write_text(f"import {library}\n")
+                server.append(f"--config={config}")
         return [sys.executable, "-m", *server, f"--workers={WORKERS}"]
 
     async def _is_ready(self, host: int) -> bool:
@@ -377,14 +385,15 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     add("--page-ms", type=number, default=20.0, help="the CPU time of a page")
     add("--warm-up", type=number, default=0.0, help="seconds that are not reported")
     add("--max-requests", type=parse_positive(int), help="of a gunicorn worker")
+    add("--master-imports", action="store_true", help="the library of the cache")
     add("--together", action="store_true", help="run all caches at the same time")
     parser.set_defaults(rates=[15, 30, 45, 60, 90])
     if parser.parse_args(arguments).quick:
         parser.set_defaults(caches=["backups", "redis"], hosts=2)
         parser.set_defaults(rates=[5, 15], seconds=1.0)
     options = parser.parse_args(arguments)
-    if options.max_requests and options.worker == "asyncio":
-        parser.error("--max-requests needs one of gunicorn's workers")
+    if (options.max_requests or options.master_imports) and options.worker == "asyncio":
+        parser.error("--max-requests and --master-imports need gunicorn's workers")
     return options
 
 

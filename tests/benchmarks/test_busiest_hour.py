@@ -49,6 +49,7 @@ def test_a_rush_loses_nothing_and_repeats_few_loads(tmp_path, cache, worker):
 def test_figures_include_the_round_trip_and_the_workers_that_have_ended():
     arguments = "--together --caches backups redis --worker sync --hosts 2 --cores 1"
     arguments += " --rates 10 --seconds 10 --max-requests 12 --round-trip-ms 4"
+    arguments += " --master-imports"
 
     (ours,), (redis,) = measure_all(parse_options(arguments.split()))
 
