@@ -40,6 +40,7 @@ BARE_UWSGI = "uwsgi --http-socket 127.0.0.1:{port} --module stock_app:wsgi --nee
 MASTER = BARE_UWSGI + "--master --processes 2 --enable-threads --die-on-term "
 UWSGI = f"{MASTER} {GRACEFUL} "
 DAEMON = "--attach-daemon '{python} stock_app.py' "
+EXEC_DAEMON = "--attach-daemon 'exec {python} stock_app.py' "
 EMPEROR = "uwsgi --emperor vassals --die-on-term "
 GUNICORN = "gunicorn --bind 127.0.0.1:{port} --workers 2 "
 GRANIAN = "granian --port {port} --workers 2 "
@@ -83,7 +84,7 @@ SAFE = {
     "uwsgi-cheaper": Stock(UWSGI + "--cheaper 1 --master-as-root --uid nobody", "", 1),
     "uwsgi-idle-helpers": Stock(UWSGI + "--mule --spooler spool"),
     "uwsgi-mule": Stock(UWSGI + "--mule=stock_app:stay", "", 3),
-    "uwsgi-daemon": Stock(UWSGI + DAEMON + "--reload-mercy 30", "exits", 3),
+    "uwsgi-daemon": Stock(UWSGI + EXEC_DAEMON + "--reload-mercy 30", "exits", 3),
     "uwsgi-emperor": Stock(
         EMPEROR + f"--vassal-set '{EMPEROR_HOOK.replace(' = ', '=')}'"
     ),

@@ -97,11 +97,13 @@ def find_helper_remedy() -> str | None:
     """Return what to change if uWSGI would end this process last, without `atexit`."""
     if find_worker() == 0 and getattr(sys.modules["uwsgi"], "i_am_the_spooler", bool)():
         return "Use caches in a mule instead of the spooler, which uWSGI kills"
-    has_parent = "UWSGI_RELOADS" in os.environ and find_worker() is None
-    if has_parent and os.getsid(0) == os.getpid() and not is_sigterm_handled():
+    # A daemon has a session of its own, which the shell that runs it may lead.
+    is_child = "UWSGI_RELOADS" in os.environ and find_worker() is None
+    is_daemon = is_child and os.getsid(0) in {os.getpid(), os.getppid()}
+    if is_daemon and not is_sigterm_handled():
         return (
-            "Turn SIGTERM into sys.exit() in this program of uWSGI's attach-daemon, "
-            "and set reload-mercy = 30"
+            "Begin the command of uWSGI's attach-daemon with exec, let it turn SIGTERM "
+            "into sys.exit(), and set reload-mercy = 30"
         )
     return None
 
