@@ -23,7 +23,9 @@ Every host reads all keys while it runs, and changes some when it starts. A run 
 - on a call that still waits a second after all such hosts are back. One whose seeds
   all refuse is back after `request_timeout`, in which other hosts may find it;
 - on a host that still waits when 15 s have passed since its own start;
-- if in the end a key is missing that no absent host has.
+- if in the end a key is missing that no absent host has. There is one exception, which
+  docs/guides/deploy.md warns of: a host that is still away when a job has waited for it
+  in vain, and has left, may discard its entries. It cannot ask that job what it missed.
 """
 
 from __future__ import annotations
@@ -179,6 +181,7 @@ class Site:
         found = await self.cache(seat).aget_many(KEYS)
         if seat.host not in self.serving:
             return
+        self.check_patience()  # Time also passes while a job runs.
         wrong = {k for k in KEYS if self.valid_until[k].get(found.get(k), 0) < began}
         wrong -= {*self.job_keys} if is_excused else set()
         if stale := wrong & found.keys():
@@ -217,8 +220,11 @@ class Site:
                     words = (floors[partition_of(full_key(b"c\0", k)[1])] for k in KEYS)
                     self.kept[host] = {k for k, word in enumerate(words) if word < COPY}
                 self.mesh.stop_host(host)
-            waited = self.simulator.now - self.first_start_at + MEETING_SECONDS
-            self.has_given_up |= bool(self.kept) and waited >= BOOTSTRAP_TIMEOUT
+            self.check_patience()
+
+    def check_patience(self) -> None:
+        waited = self.simulator.now - self.first_start_at + MEETING_SECONDS
+        self.has_given_up |= bool(self.kept) and waited >= BOOTSTRAP_TIMEOUT
 
     def watch_workers(self) -> None:
         """Replace the workers that have waited too long, as their server would."""
@@ -299,6 +305,10 @@ class Site:
             is_late = self.simulator.now > began + OWNER_TIMEOUT + MAX_WAIT
             if is_late and self.serving and self.kept.keys() <= {host}:
                 self.fail(seat, began, "a job's wait although all were back")
+        self.check_patience()
+        if self.serving and self.has_given_up:
+            for key in set().union(*(self.kept[h] for h in self.kept.keys() - {host})):
+                self.valid_until[key][None] = NEVER
         self.mesh.stop_worker(seat)
         self.await_exit(host)
         self.mesh.lazy_hosts.clear()

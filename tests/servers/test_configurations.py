@@ -280,7 +280,7 @@ def test_a_host_serves_although_its_workers_time_out_while_it_waits(
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         seed = f"127.0.0.1:{silent.getsockname()[1]}"
-        shop.start(command.split(), MESHCACHE_SEEDS=seed)
+        shop.start(command.split(), MESHCACHE_SEEDS=seed, MESHCACHE_LINGER="10m")
         until(is_served, 60)
 
     assert "WORKER TIMEOUT" in read_log(shop)
