@@ -22,6 +22,7 @@ from types import ModuleType
 from typing import Any, Final, final
 
 from meshcache.clock import monotonic
+from meshcache.errors import ConfigError
 
 STACK_NAME: Final = "meshcache"
 Lock = _thread.LockType
@@ -63,6 +64,11 @@ def new_poller() -> Any:
     try:
         return _get_original(select, "epoll")()
     except AttributeError:  # Not on macOS.
+        if "eventlet" in sys.modules and not hasattr(select, "poll"):
+            raise ConfigError(
+                "meshcache does not run under eventlet, which has patched this "
+                "process; use gevent, threads or asyncio"
+            ) from None
         return _get_original(select, "poll")()
 
 
