@@ -965,7 +965,7 @@ class Cache:
     ) -> Any:
         """Cache a function's results by its arguments.
 
-        Use it as `@users.memoize` or with options, on a plain or async function.
+        Use it as `@meshcache.memoize` or with options, on a plain or async function.
         `Memoized` describes the helper methods, such as `invalidate` and `refresh`. The
         options are:
 
@@ -973,8 +973,9 @@ class Cache:
           cache's TTL. None never expires, and 0 does not store.
         - `key`: a function that computes the key from the arguments.
         - `ignore`: names of arguments to leave out of the key, such as a connection.
-        - `name`: the function's name in the cluster; by default its project folder,
-          module and qualified name. Lambdas and closures need one.
+        - `name`: the function's name in the cluster; by default its module and
+          qualified name. Lambdas and closures need one. Functions in different folders
+          share results only if they have a `name` or `identity="code"`.
         - `version`: raise it when the results change although the code does not.
         - `identity`: which changes make earlier results unreachable. "auto" follows
           what the function uses; see `explain_identity`. With "code", only this
@@ -994,7 +995,8 @@ class Cache:
         - `cache_if`: a function of the result that returns whether to store it.
         - `load_timeout`: seconds after which a caller that waits for another's load
           raises `LoadTimeout`; by default the node's setting, 30 s. If you set either,
-          an async function is also cancelled after that time.
+          or `stale_if_error` has a value to serve, an async function is also cancelled
+          after that time.
 
         Args:
             function: the function. Its arguments need a stable encoding.

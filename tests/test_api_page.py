@@ -49,6 +49,16 @@ CONSTRUCTED = {
 WITH_OPTIONS = {"meshcache.Cache", "meshcache.memoize", "meshcache.memoize_many"}
 """The signatures in which `**options` is spelled out."""
 
+MEMOIZE_DEFAULTS = {
+    **dict.fromkeys(("ttl", "stale", "stale_if_error", "early", "none_ttl"), "UNSET"),
+    **dict.fromkeys(("soft_timeout", "wait_timeout", "audit"), "UNSET"),
+    **dict.fromkeys(("name", "cache_if", "load_timeout", "key", "maxsize"), "None"),
+    **dict.fromkeys(("ignore", "tags", "errors"), "()"),
+    "version": "1", "identity": '"auto"', "fill": '"caller"',
+    "error_ttl": "0", "typed": "True",
+}
+"""The defaults of a memoized function's options, as far as they can be written."""
+
 ADAPTERS = {
     "meshcache.integrations.asgi": ["ResponseCache", "cached", "lifespan"],
     "meshcache.integrations.cachelib": ["MeshCache"],
@@ -138,14 +148,14 @@ def list_parameters(node: ast.arguments, options: list[str]) -> Iterator[str]:
     positional = [*node.posonlyargs, *node.args]
     defaults = [None] * (len(positional) - len(node.defaults)) + node.defaults
     for parameter, default in zip(positional, defaults, strict=True):
-        if parameter.arg != "self":
+        if parameter.arg not in {"self", "_typed"}:
             yield show(parameter, default)
-            if parameter in node.posonlyargs[-1:]:
-                yield "/"
+        if parameter in node.posonlyargs[-1:] and parameter.arg != "self":
+            yield "/"
     if node.vararg or node.kwonlyargs or options:
         yield f"*{ast.unparse(node.vararg)}" if node.vararg else "*"
     yield from map(show, node.kwonlyargs, node.kw_defaults)
-    yield from (f"{option} = ..." for option in options)
+    yield from options
     if node.kwarg and not options:
         yield f"**{ast.unparse(node.kwarg)}"
 
@@ -164,6 +174,8 @@ def format_signature(name: str, node: Function) -> str:
     if node.name == "__init__":
         start, end = f"class {name}(", ")"
     options = list_options(node.args.kwarg) if name in WITH_OPTIONS else []
+    defaults = MEMOIZE_DEFAULTS if "memoize" in name else {}
+    options = [f"{o} = {defaults.get(o.partition(':')[0], '...')}" for o in options]
     parameters = [
         each.replace("STOP_TIMEOUT", str(STOP_TIMEOUT)).replace("'", '"')
         for each in list_parameters(node.args, options)
@@ -287,6 +299,18 @@ def test_the_guides_use_only_stable_names():
 
     assert ("meshcache.integrations.django", "MigratingCache") in used
     assert set() == {(m, name) for m, name in used if name not in STABLE.get(m, ())}
+
+
+def test_the_printed_defaults_of_memoize_are_those_that_apply():
+    from meshcache.operations.options import freshness_of, settings_of
+
+    scope = {"UNSET": meshcache.UNSET}
+    options = {name: eval(text, scope) for name, text in MEMOIZE_DEFAULTS.items()}
+    cache = freshness_of({"stale": 5, "stale_if_error": 9, "early": 1, "audit": 0.5})
+
+    assert settings_of({}, cache, meshcache.UNSET) == settings_of(
+        options, cache, meshcache.UNSET
+    )
 
 
 if __name__ == "__main__":
