@@ -56,6 +56,14 @@ def is_resolvable(cls: type[Any]) -> bool:
     return _find_in_module(cls.__module__, cls.__qualname__) is cls
 
 
+def is_library_class(cls: type[Any]) -> bool:
+    """Return whether *cls* belongs to Python or to an installed package."""
+    module = str(cls.__module__)
+    file = str(getattr(sys.modules.get(module), "__dict__", {}).get("__file__"))
+    is_installed = "site-packages" in file or "dist-packages" in file
+    return is_installed or module.partition(".")[0] in sys.stdlib_module_names
+
+
 def is_generated(cls: type[Any]) -> bool:
     """Return whether a call such as `create_model` made *cls*, and no module has it."""
     if "<locals>" in cls.__qualname__ or "[" in cls.__name__ or is_resolvable(cls):

@@ -29,7 +29,7 @@ from typing import Any, Final, TypeAlias
 from msgpack import packb
 
 from meshcache.codec.arrays import dump_array
-from meshcache.codec.classes import get_imported
+from meshcache.codec.classes import get_class_name, get_imported
 from meshcache.codec.converters import (
     is_python_class,
     list_allowed_attributes,
@@ -52,6 +52,29 @@ _CONTAINERS: Final[dict[type[Any], Callable[[Any], object]]] = {
     defaultdict: lambda value: (dict(value), value.default_factory),
     deque: lambda value: ([*value], value.maxlen),
 }
+
+_KNOWN_ATTRIBUTES: Final = {
+    "pandas:NDFrame": "_mgr _attrs _flags _typ _metadata _item_cache _is_copy _cacher",
+    "pandas:Series": "_name",
+    "pandas:Index": "_data _name _id _references _no_setting_name",
+    "pandas:DatetimeIndexOpsMixin": "_freq",
+    "pandas:RangeIndex": "_range",
+    "pandas:MultiIndex": "_codes _levels _names sortorder",
+    "pandas:ExtensionArray": (
+        "_data _mask _dtype _pa_array _left _right _freq _readonly"
+    ),
+    "pandas:Timedelta": "_seconds _microseconds",
+    "pandas:NaTType": "__module__",
+    "pandas:NAType": "__module__",
+    "polars:DataFrame": "_df",
+    "polars:Series": "_s",
+    "numpy:memmap": "_mmap filename offset mode",
+    "ipaddress:_IPAddressBase": "_prefixlen netmask network network_address hosts",
+}
+"""Where the instances of these base classes keep their data, and their caches."""
+_LOCKS_AND_LOGGERS: Final = frozenset(
+    {"_thread:lock", "_thread:RLock", "asyncio.locks:Lock", "logging:Logger"}
+)
 
 _ROWS_AT_ONCE: Final = 65_536
 """Rows of a column that are Python objects at the same time."""
@@ -93,6 +116,61 @@ def find_state_reader(cls: type[Any]) -> StateReader | None:
     return read_state
 
 
+@lru_cache(maxsize=256)
+def find_attribute_reader(cls: type[Any]) -> StateReader | None:
+    """Return what lists an instance's attributes beyond its fields or its data.
+
+    It is for frozen dataclasses and the classes of libraries. For example, `groupby`
+    gives each frame a `name`. Only the known caches are left out.
+    """
+    if (fields := list_record_fields(cls)) is not None:
+        return _make_extra_reader(cls, frozenset(fields))
+    bases = (f"{c.__module__.partition('.')[0]}:{c.__name__}" for c in cls.__mro__)
+    names = " ".join(_KNOWN_ATTRIBUTES.get(base, "") for base in bases).split()
+    if cls.__module__.startswith(("pandas", "polars")):
+        names += "_cache", *getattr(cls, "_accessors", ())
+    if "_levels" in names:  # The data of a `MultiIndex` has `names`, but not `name`.
+        names.remove("_name")
+    known = list_allowed_attributes(cls, names)
+
+    def read_attributes(value: Any) -> dict[str, Any]:
+        state = getattr(value, "__dict__", {})
+        found = {name: state[name] for name in sorted(state.keys() - known)}
+        return found | _read_array_attributes(value) if is_numpy else found
+
+    is_numpy = hasattr(cls, "__array_finalize__")
+    return read_attributes
+
+
+def _make_extra_reader(cls: Any, fields: frozenset[str]) -> StateReader | None:
+    if (read_state := find_state_reader(cls)) is None:
+        return None
+    has_slots = not list_slots(cls) <= fields
+
+    def read_extra(value: Any) -> dict[str, Any]:
+        if not has_slots and fields.issuperset(getattr(value, "__dict__", ())):
+            return {}
+        return {
+            name: item
+            for name, item in read_state(value).items()
+            if name not in fields
+            and get_class_name(type(item)) not in _LOCKS_AND_LOGGERS
+        }
+
+    return read_extra
+
+
+def _read_array_attributes(value: Any) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    if value.dtype.metadata:
+        found["dtype.metadata"] = dict(value.dtype.metadata)
+    file = str(getattr(value, "filename", ""))
+    # joblib hands its workers any large array as a map of a temporary file.
+    if file and "joblib_memmapping_folder" not in file:
+        found["filename"] = file, value.offset, value.mode
+    return found
+
+
 def _has_visible_state(base: type[Any]) -> bool:
     return base is object or base.__module__ == "typing" or is_python_class(base)
 
@@ -107,6 +185,12 @@ def find_content_reader(cls: type[Any]) -> Callable[[Any], object] | None:
 @lru_cache(maxsize=256)
 def find_array_reader(cls: type[Any]) -> Callable[[Any], object] | None:
     """Return what converts an array, a frame or an index to its name and its parts."""
+    if get_class_name(cls) == "numpy:memmap":
+        return lambda value: ("numpy:ndarray", _read_array(value))
+    if cls.__module__.partition(".")[0] == "pandas" and issubclass(
+        cls, get_imported("pandas").api.extensions.ExtensionArray
+    ):
+        return _read_pandas_array
     converter = find_library_converter(cls)
     if converter is None or not is_array(converter.name):
         return None
@@ -120,6 +204,12 @@ def _read_array(value: Any) -> object:
     payload: Any = dump_array(get_imported("numpy").asarray(value, order="C"))
     dtype, shape, _, data = payload
     return dtype, shape, compute_digest([data] if type(data) is bytes else data)
+
+
+def _read_pandas_array(value: Any) -> object:
+    series = get_imported("pandas").Series(value, dtype=value.dtype, copy=False)
+    frequency = getattr(value, "__dict__", {}).get("_freq")
+    return f"pandas:{type(value).__name__}", [series, repr(frequency)]
 
 
 def _digest_rows(column: Any, to_list: Callable[[Any], list[object]]) -> bytes:

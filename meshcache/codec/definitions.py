@@ -1,20 +1,29 @@
 """Tell apart classes that have one name, such as those from `create_model`.
 
-Such a class is identified by a digest of its definition: its bases and attributes, with
-the code and the closures of its functions. So a schema that is built again for each
-request, or in another process, is the same argument. If a part of the definition cannot
-be read, the digest is random, and the class shares results with no other.
+A class is identified by a digest of its definition: its bases and attributes, with the
+code and the closures of its functions. So a schema that is built again for each
+request, or in another process, is the same argument. There are two digests:
+
+- `distinguish_class` is for a class that no module has under its name. Nothing else
+  covers it, so if a part cannot be read, the digest is random, and the class shares
+  results with no other.
+- `read_definition` is for any class. It covers the data that went into it, and runs no
+  code of the application's. It leaves the code in the project's files to the release,
+  and with it the objects that it cannot read, such as a lock or a query.
 """
 
 from __future__ import annotations
 
 import copyreg
 import os
+import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import getattr_static
+from pathlib import Path
 from types import (
     CodeType,
     FunctionType,
@@ -22,11 +31,16 @@ from types import (
     MappingProxyType,
     ModuleType,
 )
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeVar, final
 
-from meshcache.codec.classes import find_class, get_class_name, is_resolvable
+from meshcache.codec.classes import (
+    find_class,
+    get_class_name,
+    is_library_class,
+    is_resolvable,
+)
 from meshcache.codec.contents import compute_digest
-from meshcache.codec.converters import is_python_class
+from meshcache.codec.converters import is_python_class, list_record_fields
 from meshcache.interrupts import is_interrupt
 
 MAX_NAMES: Final = 4096
@@ -55,8 +69,49 @@ _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
 }
 """The state of the objects that cannot be pickled."""
 
+_DATA_PACKAGES: Final = sys.stdlib_module_names | {
+    *("annotated_types", "attr", "attrs", "numpy", "pydantic", "pydantic_core"),
+    "typing_extensions",
+}
+"""The packages whose objects give their state to `pickle` without side effects."""
+_CLASS_STATEMENT: Final = re.compile(r"^[ \t]*class[ \t]+(\w+)", re.MULTILINE)
+_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+>")
+
 _first_classes: Final[dict[str, type[Any]]] = {}
 """The first class that each name has led to. A loop or a notebook can rebind it."""
+
+
+class Definition(NamedTuple):
+    """The digest of the data in a class.
+
+    Attributes:
+        is_written: whether it and the schemas in it come from `class` statements in
+            files. A class from a call or a notebook may differ under one release.
+    """
+
+    digest: bytes
+    is_written: bool
+
+
+@lru_cache(maxsize=1024)
+def read_definition(cls: Any) -> Definition:
+    """Return the definition of a class, as it is at its first use."""
+    reader = _DataReader(cls)
+    try:
+        text = _ADDRESS.sub(">", ascii(reader.describe(cls)))
+    except Exception as error:  # It is too large or too deep.
+        if is_interrupt(error):
+            raise
+        text = os.urandom(32).hex()
+    return Definition(compute_digest([text.encode()]), reader.is_written)
+
+
+def digest_alias(alias: object) -> bytes:
+    """Return the digest of a type such as `Box[int]`."""
+    try:
+        return read_definition(alias).digest
+    except TypeError:  # An `Annotated` type may have parts without a hash.
+        return read_definition.__wrapped__(alias).digest
 
 
 @lru_cache(maxsize=256)
@@ -92,15 +147,14 @@ def _find_first(cls: type[Any], name: str) -> Any:
 @lru_cache(maxsize=256)
 def _digest_class(cls: type[Any]) -> bytes:
     try:
-        return compute_digest([ascii(_Definition(cls).describe(cls)).encode()])
+        return compute_digest([ascii(_Reader(cls).describe(cls)).encode()])
     except Exception as error:  # An attribute's `__reduce__` may raise anything.
         if is_interrupt(error):
             raise
         return os.urandom(32)
 
 
-@final
-class _Definition:
+class _Reader:
     """Converts one class to nested literals."""
 
     def __init__(self, cls: type[Any]) -> None:
@@ -111,7 +165,7 @@ class _Definition:
     def describe(self, value: Any) -> object:
         """Return the literals for a part of the class."""
         self._parts += 1
-        if self._parts > MAX_PARTS or type(value) is object:
+        if self._parts > MAX_PARTS:
             raise ValueError("the definition cannot be compared")
         if type(value) in _LITERALS:
             return value
@@ -126,6 +180,8 @@ class _Definition:
 
     def _list_parts(self, value: Any) -> list[Any]:
         cls = type(value)
+        if cls is object:
+            raise ValueError("a bare object has nothing to compare")
         if cls in {tuple, list, set, frozenset}:
             return [*value]
         if cls in {dict, MappingProxyType}:
@@ -145,6 +201,95 @@ class _Definition:
             return [name]
         own = {k: v for k, v in sorted(vars(cls).items()) if k not in _DERIVED}
         return [name, type(cls), cls.__bases__, own]
+
+
+@final
+class _DataReader(_Reader):
+    """Leaves out of a definition what the release covers; see `read_definition`."""
+
+    def __init__(self, cls: Any) -> None:
+        super().__init__(cls)
+        self.is_written = True
+        self._classes: set[type[Any]] = set()
+
+    def _list_parts(self, value: Any) -> list[Any]:
+        cls = type(value)
+        if issubclass(cls, type):
+            return self._list_class_parts(value)
+        if cls is FunctionType and _is_in_file(value):
+            return [value.__qualname__, value.__defaults__, value.__kwdefaults__]
+        if _is_data(cls):
+            try:
+                return super()._list_parts(value)
+            except Exception as error:  # A lock, for example.
+                if is_interrupt(error):
+                    raise
+        state: dict[str, Any] = {}
+        if not hasattr(cls, "__get__") and cls.__dictoffset__:
+            with suppress(AttributeError):
+                is_proxy = type(getattr_static(cls, "__dict__", None)) is property
+                state = {} if is_proxy else object.__getattribute__(value, "__dict__")
+        public = {k: v for k, v in [*state.items()] if str(k)[:1] != "_"}
+        return [{k: v for k, v in public.items() if type(v) in _LITERALS}]
+
+    def _list_class_parts(self, cls: Any) -> list[Any]:
+        name = get_class_name(cls)
+        if not is_python_class(cls) or cls in self._classes:
+            return [name]
+        self._classes.add(cls)
+        is_root, is_schema = cls is self._cls, _is_schema(cls)
+        if (is_root or is_schema) and not _has_statement(cls):
+            self.is_written = False
+        elif is_library_class(cls) and not is_root:
+            return [name]
+        own = {
+            k: v
+            for k, v in sorted(vars(cls).items())
+            # A private attribute is mostly a cache, and Python adds some on first use.
+            if (k[:1] != "_" or k[-1] == "_")
+            and k not in _DERIVED
+            and not k.startswith(("__firstlineno__", "__annotations_cache__"))
+            and (k != "__annotations__" or v)
+        }
+        return [name, type(cls), cls.__bases__, own]
+
+
+def _is_data(cls: type[Any]) -> bool:
+    """Return whether reading all state of an instance is safe and repeatable."""
+    return (
+        str(cls.__module__).partition(".")[0] in _DATA_PACKAGES
+        or _is_schema(cls)
+        or any(base.__name__ == "FieldInfo" for base in cls.__mro__)
+    )
+
+
+def _is_schema(cls: type[Any]) -> bool:
+    """Return whether *cls* is an enum, a record, a named tuple or a `TypedDict`."""
+    is_typed = "_fields" in vars(cls) or "__required_keys__" in vars(cls)
+    return is_typed or issubclass(cls, Enum) or list_record_fields(cls) is not None
+
+
+def _is_in_file(function: FunctionType) -> bool:
+    """Return whether a file has the code of a function that is not a closure."""
+    file = str(function.__globals__.get("__file__") or "<prompt>")
+    return "<locals>" not in function.__qualname__ and file[0] != "<"
+
+
+@lru_cache(maxsize=1024)
+def _has_statement(cls: Any) -> bool:
+    """Return whether a `class` statement in its module's file has made *cls*."""
+    module = str(cls.__module__)
+    is_standard = module.partition(".")[0] in sys.stdlib_module_names
+    if is_standard or (is_library_class(cls) and not _is_schema(cls)):
+        return is_resolvable(cls)
+    file = str(getattr(sys.modules.get(module), "__dict__", {}).get("__file__") or "<")
+    if file[0] == "<" or "<locals>" in cls.__qualname__:
+        return False
+    if file.endswith(".py"):
+        with suppress(OSError):
+            source = Path(file).read_text("utf-8", "replace")
+            return cls.__name__.partition("[")[0] in _CLASS_STATEMENT.findall(source)
+    return not _is_schema(cls)  # Without a source, this is the likelier answer.
 
 
 def _list_function_parts(function: FunctionType) -> list[Any]:

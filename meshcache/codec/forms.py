@@ -3,7 +3,8 @@
 Each way has its own key (`keys`). `split_key` takes such a key apart into
 
 - the *plain key*, which all ways share. It has the values of enum members, built-in
-  numbers and strings, decimals without trailing zeros, and datetimes in UTC;
+  numbers and strings, decimals without trailing zeros, datetimes in UTC, and the names
+  of classes without their definitions;
 - the *form*, which says how each part was written, but not which value it had.
 
 `apply_form` puts them together again. It works on bytes, so a process can compute the
@@ -12,7 +13,6 @@ keys of another's calls without having their classes.
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -24,6 +24,7 @@ from itertools import product
 from math import prod
 from typing import Any, Final, TypeAlias
 
+from meshcache import native
 from meshcache.codec.keys import (
     MAX_KEY_BYTES,
     decode_key,
@@ -52,24 +53,54 @@ ARGUMENTS: Final = "arguments"
 """The place of a tuple whose items have a place each."""
 
 _AS_IS: Final[Style] = "plain", b""
-_MAY_HAVE_STYLES: Final = re.compile(b"[EMOQSVZ]")
-_CONTAINERS: Final = b"([{<|@KRV"
+_STYLED_TAGS: Final = frozenset(b"EMOQSVZ")
+_SCALAR_TAGS: Final = frozenset(b".bfins")
+_LONG_BYTES: Final = 200
+CONTAINERS: Final = b"([{<|@KRV"
+"""The tags of the keys that consist of elements."""
 
 
 class TooManyKeys(Exception):
     """The keys of a call cannot be listed."""
 
 
+@native.list_tags
+def list_tags(key: bytes) -> bytes:
+    """Return the tags of all parts of a key, sorted, and "." if a float is whole."""
+    tags, parts = set[int](), [key]
+    for part in parts:
+        tags.add(tag := part[0])
+        if tag in CONTAINERS:
+            parts += split_elements(part[1:])
+        elif part[:1] == b"f" and struct.unpack(">d", part[1:])[0].is_integer():
+            tags.update(b".")
+    return bytes(sorted(tags))
+
+
+def list_item_tags(key: bytes) -> bytes:
+    """Return the tags in a long list or tuple of scalars; nothing for other keys."""
+    if len(key) < _LONG_BYTES or key[0] not in b"([":
+        return b""
+    # Under the tag of a set, a list or a tuple inside it shows among the tags.
+    tags = list_tags(b"<" + key[1:]).replace(b"<", b"")
+    return b"" if b"<" in list_tags(key) or not _SCALAR_TAGS.issuperset(tags) else tags
+
+
 def split_key(key: bytes, place: str = "") -> tuple[bytes, Form]:
     """Return the plain key and the form of an encoded key."""
-    if not _MAY_HAVE_STYLES.search(key):
+    if _STYLED_TAGS.isdisjoint(list_tags(key)):
         return key, PLAIN_FORM
     styles = set[tuple[str, Style]]()
 
     def make_plain(part: bytes, at: str) -> bytes:
+        if at != ARGUMENTS and (tags := list_item_tags(part)):
+            styles.update((f"{at}.0{chr(tag)}", _AS_IS) for tag in tags)
+            return part
         plain, style = _split_scalar(part)
-        if style is _AS_IS and part[0] in _CONTAINERS:
-            return _join(part, [make_plain(*each) for each in _list_parts(part, at)])
+        if style is _AS_IS and part[0] in CONTAINERS:
+            return join_parts(
+                part, [make_plain(*each) for each in _list_parts(part, at)]
+            )
         styles.add((_locate_scalar(plain, at), style))
         return plain
 
@@ -84,12 +115,22 @@ def apply_form(plain: bytes, form: Form, place: str = "") -> set[bytes]:
     Raises:
         TooManyKeys: they are over `MAX_KEYS`, or need a time zone that is missing here.
     """
-    if plain[0] in _CONTAINERS:
+    if plain[0] in CONTAINERS:
+        if not has_place_in(plain, place, (at for at, _ in form)):
+            return {plain}
         choices = [apply_form(part, form, at) for part, at in _list_parts(plain, place)]
-        return {_join(plain, parts) for parts in combine(choices)}
+        return {join_parts(plain, parts) for parts in combine(choices)}
     place = _locate_scalar(plain, place)
     styles = [style for at, style in form if at == place] or [_AS_IS]
     return {key for style in styles if (key := _write_scalar(plain, style))}
+
+
+def has_place_in(key: bytes, place: str, styled: Iterable[str]) -> bool:
+    """Return whether one of the *styled* places may be in the container at *place*."""
+    inside = [at[len(place) + 1 :] for at in styled if at.startswith(f"{place}.")]
+    if inside and (tags := list_item_tags(key)):
+        return any("." not in at and at[-1] in tags.decode() for at in inside)
+    return bool(inside)
 
 
 def combine(choices: Sequence[set[bytes]]) -> Iterable[tuple[bytes, ...]]:
@@ -111,7 +152,7 @@ def _list_parts(key: bytes, place: str) -> list[tuple[bytes, str]]:
     return [(part, f"{place}.{index % places}") for index, part in enumerate(parts)]
 
 
-def _join(like: bytes, parts: Sequence[bytes]) -> bytes:
+def join_parts(like: bytes, parts: Sequence[bytes]) -> bytes:
     """Return a container of the same type as *like*."""
     if like[0] not in b"{<|":
         return like[:1] + join_elements(parts)
@@ -180,7 +221,7 @@ def _encode_value(member: Enum) -> bytes | None:
     """Return the plain key of a member's value, if that is a scalar."""
     with suppress(KeyRefused, ValueTooLarge):
         plain, _ = _split_scalar(encode_key(member.value))
-        return None if plain[0] in _CONTAINERS else plain
+        return None if plain[0] in CONTAINERS else plain
     return None
 
 

@@ -22,6 +22,7 @@ it can be decoded, so that an owner can run a loader from the key alone.
 Only `encode_argument` makes these, and they cannot be decoded:
 
     a subclass of str, bytes, int or float    S  class, its content
+    a class from a call or a notebook         S  its definition's digest, its key
     other records and containers (`contents`) R  class, its content
     an array, a frame, very long text         #  the digest of its encoding
 
@@ -33,8 +34,8 @@ merging different ones would give a wrong answer. Dicts and sets ignore order. a
 UUID and psycopg2's `bytea` have the keys of a standard UUID and of bytes.
 
 Arguments can also differ in *details*, which separate their results but not their
-invalidations: the definition of a class whose name is ambiguous, which fields of a
-model were set, or the order of a dict in it. See `Detailed`.
+invalidations: the definition of a class, attributes beyond an object's fields or data,
+which fields of a model were set, or the order of a dict in it. See `Detailed`.
 
 Other types raise `KeyRefused`. The format is fixed by tests/codec/vectors/keys.txt:
 changing it would make a running cluster's entries unreachable.
@@ -42,16 +43,20 @@ changing it would make a running cluster's entries unreachable.
 
 from __future__ import annotations
 
+from datetime import tzinfo
 from enum import Enum
 from functools import lru_cache, partial
 from marshal import dumps
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, final
+from uuid import UUID, SafeUUID
 
 from meshcache import native
+from meshcache.codec.classes import is_library_class
 from meshcache.codec.contents import (
     compute_digest,
     find_array_reader,
+    find_attribute_reader,
     find_content_reader,
     find_state_reader,
 )
@@ -61,21 +66,22 @@ from meshcache.codec.converters import (
     enum_token,
     is_frozen_model,
     is_named_tuple,
+    is_python_class,
     list_dataclass_fields,
     make_record_converter,
     make_subclass_converter,
 )
-from meshcache.codec.definitions import distinguish_class
+from meshcache.codec.definitions import digest_alias, distinguish_class, read_definition
 from meshcache.codec.diagnostics import format_class, format_error, format_value
 from meshcache.codec.drivers import find_driver_converter, is_bytea
+from meshcache.codec.field_types import format_secret_registration
 from meshcache.codec.library import find_library_converter, is_immutable
 from meshcache.codec.readings import Reading
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import SCALARS, Scalar, find_standard_class
-from meshcache.codec.types import find_converter_by_name, key_name
+from meshcache.codec.types import find_converter, find_converter_by_name, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
-from meshcache.interrupts import is_interrupt
 from meshcache.redaction import redact_key
 
 if TYPE_CHECKING:
@@ -120,8 +126,8 @@ class _Details(list[object]):
 
     reading: Reading
     are_needed = False
-    is_attribute = False
-    """Set within `_add_attributes`, which must not follow a cycle of attributes."""
+    is_in_digest = False
+    """Set within an array, whose digest hides the forms of its items from `forms`."""
 
 
 _Collected: TypeAlias = _Details | None
@@ -386,6 +392,21 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any, int, _Collected], bytes]]] = {
         scalar.cls: _make_scalar_encoder(scalar.code, scalar.pack) for scalar in SCALARS
     },
 }
+_encode_plain_uuid: Final = _ENCODERS[UUID]
+
+
+def _encode_uuid(value: UUID, depth: int, details: _Collected) -> bytes:
+    if (
+        details is not None
+        and type(value) is UUID
+        and value.is_safe is not SafeUUID.unknown
+    ):
+        details.append(_encode(value.is_safe, depth + 1, details))
+        details.are_needed = True
+    return _encode_plain_uuid(value, depth, details)
+
+
+_ENCODERS[UUID] = _encode_uuid
 
 
 def _encode_object(value: Any, depth: int, details: _Collected) -> bytes:
@@ -394,6 +415,14 @@ def _encode_object(value: Any, depth: int, details: _Collected) -> bytes:
     # A failing `hasattr` is slow for a pydantic model.
     if hasattr(cls, "__cache_key__") if type(cls) is type else _has_key_method(cls):
         return _encode_opaque(value, depth, details)
+    if (
+        details is not None
+        and cls.__dictoffset__
+        and "__orig_class__" in value.__dict__
+    ):
+        # `Box[int](1)` differs from `Box[str](1)` in nothing else.
+        details.append(digest_alias(value.__orig_class__))
+        details.are_needed = True
     return _choose_encoder(cls)(value, depth, details)
 
 
@@ -421,8 +450,19 @@ def _choose_encoder(cls: Any) -> Callable[[Any, int, _Collected], bytes]:
     return _encode_record if is_record else _encode_payload
 
 
-def _encode_class(cls: type[Any], _depth: int, details: _Collected) -> bytes:
-    return b"Y" + _get_key_name(cls, details).encode("utf-8", "surrogatepass")
+def _encode_class(cls: Any, _depth: int, details: _Collected) -> bytes:
+    name = _get_key_name(cls, details)
+    key = b"Y" + name.encode("utf-8", "surrogatepass")
+    if details is None or not is_python_class(cls):
+        return key
+    digest, is_written = read_definition(cls)
+    details.append(digest)
+    details.are_needed = True
+    if details.is_in_digest or (is_written and not distinguish_class(cls, name)):
+        return key
+    # Calls that differ only in details share a lease. With the digest in the key,
+    # schemas of one name load side by side, and `forms` leads an invalidation to all.
+    return b"S" + join_elements((b"b" + digest[:16], key))
 
 
 def _encode_member(member: Enum, depth: int, details: _Collected) -> bytes:
@@ -455,6 +495,8 @@ def _encode_payload(value: Any, depth: int, details: _Collected) -> bytes:
         return b"b" + bytes(value)
     tag, converter = b"V", _find_immutable_converter(cls)
     if converter is None and details is not None:
+        if format_secret_registration(cls):
+            return _encode_secret(value, depth, details)
         tag, converter = b"S", _find_scalar_converter(cls)
         if converter is None:
             return _encode_content(value, depth, details)
@@ -462,6 +504,8 @@ def _encode_payload(value: Any, depth: int, details: _Collected) -> bytes:
         raise _UnsupportedKey(*_explain_mutable(cls))
     if details is not None and not is_immutable(converter.name):
         _add_class(details, cls, converter.name)
+    elif details is not None and cls.__dictoffset__ and not issubclass(cls, tzinfo):
+        _add_attributes(details, value, depth)
     parts = converter.name, _read(converter.to_payload, value)
     return _encode_elements(tag, parts, depth, details, _no_step)
 
@@ -470,12 +514,30 @@ def _encode_content(value: Any, depth: int, details: _Details) -> bytes:
     cls: Any = type(value)
     details.are_needed = details.reading.has_content = True
     if read := find_array_reader(cls):
-        parts = _read(read, value)
-        return digest_key(_encode_elements(b"R", parts, depth, details, _no_step))
+        _add_attributes(details, value, depth)
+        outer, details.is_in_digest = details.is_in_digest, True
+        data = _encode_elements(b"R", _read(read, value), depth, details, _no_step)
+        details.is_in_digest = outer
+        return digest_key(data)
     if read := find_content_reader(cls):
         parts = _get_key_name(cls, details), _read(read, value)
         return _encode_elements(b"R", parts, depth, details, _no_step)
     raise _UnsupportedKey(*_explain_type(cls))
+
+
+def _encode_secret(value: Any, depth: int, details: _Details) -> bytes:
+    """Return only the digest of a secret, and only if its class is registered."""
+    cls: Any = type(value)
+    if (converter := find_converter(cls)) is None:
+        raise _UnsupportedKey(
+            f"is a secret of type {format_class(cls)}",
+            "To let its digest be a part of the key, call "
+            f"{format_secret_registration(cls)}.",
+        )
+    extra = getattr(value, "__dict__", {}).items()
+    others = {name: item for name, item in extra if name != "_secret_value"}
+    parts = converter.name, converter.to_payload(value), others
+    return digest_key(_encode_elements(b"R", parts, depth, details, _no_step))
 
 
 def _encode_record(value: Any, depth: int, details: _Collected) -> bytes:
@@ -505,7 +567,10 @@ def _encode_opaque(value: Any, depth: int, details: _Collected) -> bytes:
     token = (Reading() if details is None else details.reading).read_token(value)
     is_method = callable(getattr(type(value), "__cache_key__", None))
     accessor = ".__cache_key__()" if is_method else ".__cache_key__"
-    parts = _get_key_name(type(value), details), token
+    name = _get_key_name(type(value))
+    if details is not None:  # The application says what identifies such an object.
+        _add_class(details, type(value), name, reads_data=False)
+    parts = name, token
     return _encode_elements(b"K", parts, depth, details, accessor.format)
 
 
@@ -518,30 +583,22 @@ def _encode_dataclass(
         if not hasattr(value, name):
             raise _UnsupportedKey(f"has no value in its field {name!r}", "")
         parts += (name, getattr(value, name))
-    if details is not None and getattr(value, "__dict__", {}).keys() - names:
-        _add_attributes(details, value, names, depth)
+    if details is not None:
+        _add_attributes(details, value, depth)
     return _encode_elements(b"@", parts, depth, details, lambda at: f".{parts[at - 1]}")
 
 
-def _add_attributes(
-    details: _Details, value: Any, fields: list[str], depth: int
-) -> None:
-    """Add the data that a frozen dataclass has besides its *fields*."""
+def _add_attributes(details: _Details, value: Any, depth: int) -> None:
+    """Add or refuse whatever *value* has beyond its fields or its data."""
     cls: Any = type(value)
-    if details.is_attribute or (read_state := find_state_reader(cls)) is None:
-        return
-    for name, item in read_state(value).items():
-        if name not in fields:
-            own = _Details()
-            own.is_attribute, own.reading = True, details.reading
-            try:
-                encoded = _encode(item, depth + 1, own)
-            except Exception as error:  # A lock or an unsaved row is not content.
-                if is_interrupt(error):
-                    raise
-            else:
-                details.append((name, digest_key(encoded), own[:]))
-                details.are_needed = True
+    if (read := find_attribute_reader(cls)) is None:
+        raise _UnsupportedKey(*_explain_type(cls))
+    for name, item in read(value).items():
+        own = _Details()
+        own.reading = details.reading
+        element = _encode_elements(b"", (item,), depth, own, f".{name}".format)
+        details.append((name, digest_key(split_elements(element)[0]), own[:]))
+        details.are_needed = True
 
 
 def _read(read: Callable[[Any], object], value: object) -> Any:
@@ -551,8 +608,13 @@ def _read(read: Callable[[Any], object], value: object) -> Any:
         raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
 
 
-def _add_class(details: _Details, cls: Any, name: str) -> None:
-    details.append(definition := distinguish_class(cls, name))
+def _add_class(
+    details: _Details, cls: Any, name: str, *, reads_data: bool = True
+) -> None:
+    definition = distinguish_class(cls, name)
+    if reads_data and not (found := read_definition(cls)).is_written:
+        definition += found.digest
+    details.append(definition)
     if definition:
         details.are_needed = True
 
@@ -613,11 +675,18 @@ def _explain_type(cls: type[Any]) -> tuple[str, str]:
     if base is not None:
         plain = base.__name__
         why += f"a subclass that may behave differently from an equal {plain}"
-        return why, f"Pass a plain {plain} or define __cache_key__(self) on the class."
+        advice = (
+            ""
+            if is_library_class(cls)
+            else " or define __cache_key__(self) on the class"
+        )
+        return why, f"Pass a plain {plain}{advice}."
     why += (
         "which has no stable encoding: Python identifies its instances by address or "
         "hash, and those differ between processes"
     )
+    if is_library_class(cls):  # The application cannot add a method to it.
+        return why, "Pass its data or an identifier instead (an id, a name or a tuple)."
     remedy = (
         "Pass an identifier instead (an id, a name or a tuple), or define "
         "__cache_key__(self) on the class to return one."

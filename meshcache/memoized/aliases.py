@@ -1,7 +1,8 @@
 """Let an invalidation reach the other keys of the same call, its *aliases*.
 
-A call has another key if an argument is written in another form (`codec.forms`), or if
-a release has another signature. One entry of the cache records a function's `Usage`:
+A call has another key if an argument is written in another form (`codec.forms` and
+`codec.equality`), or if a release has another signature. One entry of the cache records
+a function's `Usage`:
 
     1. A caller adds its signature and its form to the record, and then loads.
     2. An invalidation reads the record, and deletes the call's key in each of them.
@@ -28,13 +29,13 @@ from weakref import WeakSet
 from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
-from meshcache.codec.forms import Form, TooManyKeys, split_key
+from meshcache.codec.forms import Form, TooManyKeys
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import VARIANT_BYTES, strip_variant
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
 from meshcache.memoized.arguments import Binder, Signature
-from meshcache.memoized.usage import Usage, decode_usage, get_place
+from meshcache.memoized.usage import Usage, decode_usage, find_form, get_place
 from meshcache.operations.invalidations import clear
 from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.region import Region, list_stored_keys, open_internal_region
@@ -128,7 +129,7 @@ class Aliases:
         if runtime is None:
             return steps
         memory, place = self._recall(runtime), get_place(self._signature)
-        forms = {form for key in keys if (form := split_key(key, place)[1])}
+        forms = {form for key in keys if (form := find_form(key, place))}
         if has_further:
             forms.add(FURTHER_ARGUMENTS)
         is_registered = memory.is_registered or self._signature is None
@@ -258,8 +259,9 @@ class Aliases:
             self._has_warned = True
             _log.warning(
                 "invalidating a call of %s removes all of its results, because its "
-                "enums, decimals, time zones or numpy scalars are written in more ways "
-                "than this process can list; convert them with key= and raise version=",
+                "numbers, enums, time zones, frozen models or classes are written in "
+                "more ways than this process can list; convert them with key= and "
+                "raise version=",
                 self._region.name,
             )
 

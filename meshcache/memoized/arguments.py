@@ -29,6 +29,7 @@ from typing import (
 )
 
 from meshcache.clock import register_generated
+from meshcache.codec.contents import find_state_reader
 from meshcache.codec.keys import (
     MAX_KEY_BYTES,
     Detailed,
@@ -214,13 +215,18 @@ class Binder:
             where = f"argument {parameter.name!r} of {_format_name(self._function)}"
             try:
                 encode_argument(value, name=where)
-            except KeyRefused:
+            except KeyRefused as error:
                 if parameter is self._parameters[0] and _lacks_cache_key(
                     parameter, value
                 ):
                     raise KeyRefused(
                         _explain_missing_key(parameter.name, where, value)
                     ) from None
+                if parameter.name in RECEIVER_NAMES and not hasattr(
+                    type(value), "__cache_key__"
+                ):
+                    advice = f"Or define __cache_key__ on {type(value).__qualname__}."
+                    raise KeyRefused(f"{error} {advice}") from None
                 raise
 
     def describe_signature(self) -> Signature:
@@ -365,10 +371,10 @@ def _sorted_pairs(named: dict[str, Any]) -> Bound:
 
 
 def _lacks_cache_key(parameter: Parameter, value: object) -> bool:
-    """Whether *value* is a `self` or `cls` without `__cache_key__`."""
-    return parameter.name in RECEIVER_NAMES and not hasattr(
-        type(value), "__cache_key__"
-    )
+    """Whether *value* is a `self` or `cls` that has neither a key nor fields."""
+    cls: Any = type(value)
+    is_keyed = hasattr(cls, "__cache_key__") or find_state_reader(cls) is not None
+    return parameter.name in RECEIVER_NAMES and not is_keyed
 
 
 def _explain_missing_key(name: str, where: str, value: object) -> str:

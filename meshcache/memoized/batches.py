@@ -21,6 +21,7 @@ from contextlib import suppress
 from copy import copy
 from functools import update_wrapper, wraps
 from inspect import iscoroutinefunction
+from itertools import islice
 from types import MethodType
 from typing import (
     Any,
@@ -57,7 +58,9 @@ from meshcache.memoized.calls import (
 from meshcache.memoized.function import RegionHandles, RegionRecipe
 from meshcache.memoized.identity.dependencies import VERSION_ATTRIBUTE
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
+from meshcache.memoized.misses import MissWatch
 from meshcache.memoized.names import loader_name, should_unwrap
+from meshcache.memoized.usage import find_form
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.loads.batch import Batch, load_many
 from meshcache.operations.loads.single import has_chosen_timeout, resolve_load_timeout
@@ -186,6 +189,9 @@ class _Call:
             self._located = self._locate_all(keys)
             if self._reading is not None:
                 self._reading.close()
+        if self._further and runtime is not None:
+            arguments = ("", None), *self._further.items()  # The first is for the keys.
+            self._function._misses.add(region, arguments, self._reading)
         return runtime, load_many(region, runtime, self._make_batch(runtime))
 
     def delete(self) -> tuple[Runtime | None, Steps[int]]:
@@ -268,7 +274,15 @@ class _Call:
     def _register(
         self, runtime: Runtime, keys: list[Any], steps: Steps[None]
     ) -> Steps[None]:
-        styled = (k for k in keys if self._further or type(k) not in PLAIN_TYPES)
+        styled = [key for key in keys if type(key) not in PLAIN_TYPES]
+        if self._further:  # They may be long, so one key of each form stands for all.
+            own = (strip_details(encode_in_call(key, self._reading)) for key in styled)
+            kinds = (find_form(each, "") for each in own)
+            plain = (key for key in keys if type(key) in PLAIN_TYPES)
+            styled = [
+                *dict(zip(kinds, styled, strict=True)).values(),
+                *islice(plain, 1),
+            ]
         encoded = (strip_details(self._encode(key)) for key in styled)
         return self._function._aliases.register_before(
             runtime, encoded, steps, has_further=bool(self._further)
@@ -293,7 +307,7 @@ class _BatchFunction(RegionHandles, Generic[K]):
         self._object_region = RegionRecipe(
             name, function, cache, settings, identity, region
         ).create()
-        self._function = function
+        self._function, self._misses = function, MissWatch()
         tags = settings.tags
         static, tags_of = ((), tags) if callable(tags) else (tags, None)
         policy = settings.policy._replace(tags=region.tag_hashes(static))

@@ -26,7 +26,11 @@ from weakref import WeakKeyDictionary
 
 from xxhash import xxh3_64_digest
 
-from meshcache.codec.contents import find_array_reader, find_state_reader
+from meshcache.codec.contents import (
+    find_array_reader,
+    find_attribute_reader,
+    find_state_reader,
+)
 from meshcache.codec.converters import list_dataclass_fields
 from meshcache.codec.keys import (
     MAX_KEY_DEPTH,
@@ -475,6 +479,8 @@ class Snapshot:
         if issubclass(cls, tuple):
             items = [self.copy(item, depth + 1) for item in value]
             return copies.setdefault(id(value), tuple.__new__(cls, items))
+        if find_array_reader(cls):
+            return copies.setdefault(id(value), self._copy_array(value, depth))
         clone = copies[id(value)] = copy(value)
         if isinstance(clone, dict):
             for key, item in value.items():
@@ -482,9 +488,18 @@ class Snapshot:
         elif cls in {list, deque}:
             clone.clear()
             clone.extend(self.copy(item, depth + 1) for item in value)
-        elif cls.__module__.startswith("pandas") and find_array_reader(cls):
-            clone = copies[id(value)] = deepcopy(value)  # `copy` may share the data.
         for name, item in (find_state_reader(cls) or _read_fields)(value).items():
             if (copied := self.copy(item, depth + 1)) is not item:
                 object.__setattr__(clone, name, copied)
+        return clone
+
+    def _copy_array(self, value: Any, depth: int) -> Any:
+        cls: Any = type(value)
+        if cls.__name__ == "memmap":  # A copy would not be the map of its file.
+            return value
+        # For pandas, `copy` may share the data. Neither keeps further attributes.
+        clone = deepcopy(value) if cls.__module__.startswith("pandas") else copy(value)
+        if cls.__dictoffset__:
+            for name, item in (find_attribute_reader(cls) or vars)(value).items():
+                vars(clone)[name] = self.copy(item, depth + 1)
         return clone

@@ -27,6 +27,7 @@ from meshcache.memoized.calls import (
     is_mutable,
 )
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
+from meshcache.memoized.misses import MissWatch
 from meshcache.memoized.names import get_call_target
 from meshcache.memoized.suspensions import SuspensionWatch
 from meshcache.model import MISSING
@@ -88,6 +89,7 @@ class Memo:
         )
         self.loop: asyncio.AbstractEventLoop | None = None
         self._settings = settings
+        self._misses = MissWatch()
         self._errors = index_by_name(settings.policy.errors)
         tags = () if callable(settings.tags) else settings.tags
         self._policy = settings.policy._replace(tags=region.tag_hashes(tags))
@@ -214,6 +216,9 @@ class Memo:
 
     def _load(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         steps = load(self.region, runtime, self._build_request(runtime, call))
+        if runtime is not None and self._settings.key is None:
+            arguments = zip(self.binder.kept, call.bound, strict=False)
+            self._misses.add(self.region, arguments, call.reading)
         return self._register_before(runtime, call, steps)
 
     def _register_before(

@@ -7,7 +7,7 @@ function itself, so their steps are watched too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Generator
 from functools import partial, wraps
 from operator import is_
 from types import CoroutineType, coroutine
@@ -94,7 +94,7 @@ class SuspensionWatch:
         async def watched() -> Any:
             return await self._run(child.__await__())
 
-        started: Coroutine[Any, Any, Any] = child
+        started = child
         if type(child) is CoroutineType:
             started = watched()
             started.__qualname__ = child.__qualname__

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
+from meshcache.codec.equality import apply_equal, find_equal_form, make_common
 from meshcache.codec.forms import (
     ARGUMENTS,
     MAX_BYTES,
@@ -74,9 +75,12 @@ class Usage(NamedTuple):
             if signature is not None and other != signature:
                 keys.update(_rebind(key, signature, other))
         for plain in {split_key(each, place)[0] for each in keys}:
-            keys.add(plain)
+            common = make_common(plain)
+            keys.update((plain, common))
             for form in self.forms:
-                keys |= apply_form(plain, form, place)
+                # The form of an earlier release says nothing about equal arguments.
+                for equal in {plain, apply_equal(common, form)}:
+                    keys |= apply_form(equal, form, place)
                 if len(keys) > MAX_KEYS or (len(keys) - 1) * len(key) > MAX_BYTES:
                     raise TooManyKeys
         return keys
@@ -94,6 +98,12 @@ def decode_usage(data: bytes) -> Usage:
         return Usage()
     is_valid = type(fields) is tuple and [*map(type, fields)] == [*map(type, Usage())]
     return Usage(*fields) if is_valid else Usage()
+
+
+def find_form(key: bytes, place: str) -> Form:
+    """Return all that sets a key apart from the keys of equal arguments."""
+    plain, form = split_key(key, place)
+    return form | find_equal_form(plain)
 
 
 def get_place(signature: Signature | None) -> str:

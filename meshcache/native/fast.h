@@ -120,6 +120,18 @@ fast_named(PyObject *names)
             !PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, 0), "name"));
 }
 
+/* (key) -> bytes, as codec/forms.py */
+static PyObject *
+fast_list_tags(PyObject *self, PyObject *const *arguments, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) == 1 && !names && PyBytes_CheckExact(arguments[0])) {
+        PyObject *tags = key_list_tags(arguments[0]);
+        if (tags || PyErr_Occurred())
+            return tags;
+    }
+    return fast_otherwise(self, arguments, count, names);
+}
+
 /* (value, *, name) -> bytes, as codec/keys.py */
 static PyObject *
 fast_encode(PyObject *self, PyObject *const *arguments, size_t count, PyObject *names)

@@ -5,6 +5,7 @@
 #define MESHCACHE_KEYS_H
 
 #include <Python.h>
+#include <math.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -217,6 +218,61 @@ key_full(const char *prefix, Py_ssize_t size, PyObject *key)
     if (!full)
         PyErr_Clear();
     return full;
+}
+
+/* Set FOUND for the tag of each part of a key; 0 if it is malformed or nests too deeply. */
+static int
+key_find_tags(const uint8_t *key, size_t size, char *found, int depth)
+{
+    static const char containers[] = "([{<|@KRV";
+    if (!size || depth > 2 * KEY_DEPTH)
+        return 0;
+    const uint8_t tag = *key, *at = key + 1, *end = key + size;
+    found[tag] = 1;
+    if (tag == 'f') {
+        if (size != 1 + sizeof(double))
+            return 0;
+        uint64_t bits = 0;
+        while (at < end)
+            bits = bits << 8 | *at++;
+        double number;
+        memcpy(&number, &bits, sizeof number);
+        /* All finite numbers from 2**52 on are whole, and the cast takes the others. */
+        if (fabs(number) < 0x1p52 ? number == (double)(int64_t)number : isfinite(number))
+            found['.'] = 1;
+    }
+    if (tag == 'f' || tag == 's' || !memchr(containers, tag, sizeof containers - 1))
+        return 1;
+    while (at < end) {
+        size_t length = *at++;
+        if (length == KEY_LONG) {
+            if (end - at < KEY_LONG_SIZE)
+                return 0;
+            length = 0;
+            for (int each = 0; each < KEY_LONG_SIZE; each++)
+                length = length << 8 | *at++;
+        }
+        if (length > (size_t)(end - at) || !key_find_tags(at, length, found, depth + 1))
+            return 0;
+        at += length;
+    }
+    return 1;
+}
+
+/* The tags in an encoded key, as `list_tags` in codec/forms.py; NULL without an error:
+ * Python knows. */
+static PyObject *
+key_list_tags(PyObject *key)
+{
+    char found[UINT8_MAX + 1] = {0}, tags[UINT8_MAX + 1];
+    const uint8_t *start = (const uint8_t *)PyBytes_AS_STRING(key);
+    if (!key_find_tags(start, (size_t)PyBytes_GET_SIZE(key), found, 0))
+        return NULL;
+    Py_ssize_t count = 0;
+    for (int tag = 0; tag <= UINT8_MAX; tag++)
+        if (found[tag])
+            tags[count++] = (char)tag;
+    return PyBytes_FromStringAndSize(tags, count);
 }
 
 #endif

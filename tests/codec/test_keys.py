@@ -388,7 +388,7 @@ class Named(tuple):
     [
         (
             object(),
-            r"key is of type object, which has no stable encoding.*__cache_key__",
+            r"key is of type object, which has no stable encoding.*Pass its data",
         ),
         (lambda: 0, r"key is of type function, .*address or hash"),
         (type("f.<locals>.Local", (), {}), r"whose name is not unique"),

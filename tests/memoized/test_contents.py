@@ -238,10 +238,12 @@ def test_a_decorated_class_counts_by_its_name():
     assert encode_key(Singleton()) == encode_argument(Singleton())
 
 
-def test_an_attribute_whose_key_raises_is_not_content():
-    vars(report := Report()).update(shop=object.__new__(Shop))
+def test_an_attribute_of_a_frozen_dataclass_counts_by_its_own_key():
+    reports = [Report(), Report()]
+    for report, city in zip(reports, ("Oslo", "Rome"), strict=True):
+        vars(report).update(shop=Shop(city))
 
-    assert encode_key(report) == encode_argument(report)
+    assert 2 == len({*map(encode_argument, reports)})
 
 
 def test_a_function_may_use_up_what_its_key_reads(cache):

@@ -116,7 +116,7 @@ class KeyedRow(sqlmodel.SQLModel, table=True):
 def test_rows_secrets_and_masks_are_refused(cache):
     secret = Search(more=pydantic.SecretStr("a"))
     for value in (KeyedRow(id=1), secret, np.ma.array([1]), np.array([object()])):
-        with pytest.raises(KeyRefused, match="__cache_key__"):
+        with pytest.raises(KeyRefused, match="ignore="):
             memoize(cache, lambda value: 1)(value)
 
 

@@ -58,7 +58,7 @@ with suppress(TypeError, AttributeError, meshcache.ConfigError):  # Early releas
         return database["price"]
 
 
-KEYS = [7, "tea", "t" * 3900, "t" * 20_000, (1, 2.5), UUID(int=7), Point(1, 2), Point]
+KEYS = [7, "tea", "t" * 3900, "t" * 20_000, (1, 2.5), UUID(int=7), Point(1, 2), int]
 ARGUMENTS = [*KEYS, {"b": [1], "a": {Point(1, 2)}}, Point({"b": 1, "a": 2}, None)]
 Label = Enum("Generated", ["A"])
 

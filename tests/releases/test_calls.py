@@ -16,6 +16,12 @@ calls = pytest.importorskip("tests.releases.memoized_calls", exc_type=ImportErro
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 previous, start = test_upgrade.previous, test_upgrade.start
 
+# With the forms of all the others on record, the previous release takes seconds for
+# each of these. Their keys are in the record.
+SLOW = {"long vector", "long tuple"}
+KEPT, ALL = (
+    [n for n in each if n not in SLOW] for each in (calls.KEPT, calls.ARGUMENTS)
+)
 RECORD = Path(__file__).with_name("calls") / "60bf99f.json"
 
 
@@ -35,7 +41,9 @@ def test_calls_have_the_keys_that_the_previous_release_recorded():
     [("auto", True), pytest.param("code", False, marks=pytest.mark.release)],
 )
 def test_results_and_invalidations_cross_both_ways(start, previous, identity, own_host):
-    both = [start(each, own_host=own_host) for each in (previous, CHECKOUT)]
+    # The two installations differ in more than meshcache, so the release is given.
+    settings = {"own_host": own_host, "release": "1", "per_worker": ["site-packages"]}
+    both = [start(each, **settings) for each in (previous, CHECKOUT)]
     settle(*both)
     for each in both:
         each("globals().update(calls=import_module('memoized_calls'))")
@@ -47,13 +55,13 @@ def test_results_and_invalidations_cross_both_ways(start, previous, identity, ow
         return {name: results for name, results in found.items() if results != [1, 1]}
 
     for loader, other in (both, both[::-1]):
-        assert {} == load(loader, 1, calls.ARGUMENTS)
-        assert {} == load(other, 2, calls.KEPT)
+        assert {} == load(loader, 1, ALL)
+        assert {} == load(other, 2, KEPT)
         loader("functions[0](8)")
 
-        other("calls.invalidate(functions, calls.ARGUMENTS)")
+        other(f"calls.invalidate(functions, {ALL})")
 
-        reloaded = load(loader, 3, calls.ARGUMENTS)
-        assert {name: [3, 3] for name in calls.ARGUMENTS} == reloaded
+        reloaded = load(loader, 3, ALL)
+        assert {name: [3, 3] for name in ALL} == reloaded
         assert 3 != loader("functions[0](8)")  # It has not removed all results.
-        loader("calls.invalidate(functions, calls.ARGUMENTS)")
+        loader(f"calls.invalidate(functions, {ALL})")

@@ -117,7 +117,7 @@ def start(tmp_path):
     """Start a release on the one default host, or on a new host with seeds."""
     started = []
 
-    def start_application(release, *, own_host=False, native="yes", **settings):
+    def start_application(release, /, *, own_host=False, native="yes", **settings):
         number = len(started)
         folder = tmp_path / (f"host{number}" if own_host else "host")
         folder.mkdir(exist_ok=True)

@@ -24,6 +24,7 @@ from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, Final, NamedTuple, final
 
+from meshcache.codec.definitions import read_definition
 from meshcache.codec.types import NATIVE_TYPES
 from meshcache.memoized.identity import inspection, source, variables
 from meshcache.memoized.identity.bytecode import (
@@ -149,7 +150,7 @@ class Walk:
             self._data_queue.append(partial(self._add_value, name, value))
         self._drain()
         namespace = get_namespace(self._inner)
-        if self._found.untracked and not namespace.get("__file__"):
+        if self._found.untracked and not inspection.has_file(namespace):
             classes = [v for _, v in sorted(namespace.items()) if has_type(v, type)]
             own = (cls for cls in classes if self._find_module(cls) is namespace)
             self._add_callables("a class", own)
@@ -224,7 +225,9 @@ class Walk:
         self._record(name, "a class")
         self._add_variables(inspection.find_settings_variables(cls))
         self._add_command_line(name.partition(".")[0], namespace)
-        if not namespace.get("__file__"):
+        if not (definition := read_definition(cls)).is_written:
+            self._record(name, definition.digest.hex())
+        if not inspection.has_file(namespace):
             self._add_value(name, (type(cls), *cls.__bases__))
             for member, value in sorted(vars(cls).items()):
                 # In Python 3.14, the function for annotations holds line numbers.
@@ -238,6 +241,9 @@ class Walk:
 
     def _add_function(self, function: Any) -> None:
         code = function.__code__
+        if inspection.is_compiled(function):
+            self._give_up(f"the compiled {function.__qualname__}()")
+            return
         label, summary = f"{code.co_qualname}()", summarize_code(code)
         cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
         scope = _Scope(function.__globals__, cells)

@@ -25,12 +25,17 @@ from meshcache.memoized.arguments import RECEIVER_NAMES
 from meshcache.memoized.identity.bytecode import summarize_code
 from meshcache.memoized.identity.dependencies import Dependencies, Walk
 from meshcache.memoized.identity.imports import import_times
-from meshcache.memoized.identity.inspection import get_namespace, has_type
+from meshcache.memoized.identity.inspection import get_namespace, has_type, is_compiled
 from meshcache.memoized.identity.installed import (
     describe_installation,
     describe_libraries,
 )
 from meshcache.memoized.identity.notebook import find_shell, list_notebook_parts
+from meshcache.memoized.identity.programs import (
+    digest_executable,
+    find_code_file,
+    find_program_folder,
+)
 from meshcache.memoized.identity.project import (
     MAX_NAME_LENGTH,
     find_root,
@@ -200,10 +205,13 @@ class FunctionIdentity:
     def _module(self) -> str:
         return str(get_namespace(self._inner).get("__name__"))
 
+    @property
+    def _package(self) -> str:
+        return get_namespace(self._inner).get("__package__") or ""
+
     @cached_property
     def _root(self) -> str:
-        package = get_namespace(self._inner).get("__package__") or ""
-        return find_root(self._file or str(Path.cwd() / "prompt"), package)
+        return find_root(self._file or str(Path.cwd() / "prompt"), self._package)
 
     def _compute(self, *, has_objects: bool, may_read_files: bool) -> None:
         node, in_shell = self._cache.node, find_shell() is not None
@@ -279,7 +287,12 @@ class FunctionIdentity:
         code = getattr(called, "__code__", None)
         if settings.identity == "code":
             digest = "" if code is None else summarize_code(code).digest
-            return Dependencies([(f"{inner.__qualname__}()", digest)])
+            found = Dependencies([(f"{inner.__qualname__}()", digest)])
+            if is_compiled(called):
+                found.untracked[f"the compiled {inner.__qualname__}()"] = None
+                if self._file:
+                    found.modules[self._file] = self._package
+            return found
         # Arguments that are not in the key may be any object.
         reasons = {
             'identity="release"': settings.identity == "release",
@@ -287,6 +300,7 @@ class FunctionIdentity:
             "its class": bool(code and RECEIVER_NAMES & {*code.co_varnames[:1]}),
             "key=": settings.key is not None,
             "ignore=": bool(settings.ignore),
+            "the packaged program": find_program_folder() is not None,
         }
         # An entry that was stored with other tags or another TTL must not be reused.
         tags, policy = settings.tags, settings.policy
@@ -307,13 +321,21 @@ class FunctionIdentity:
         )
         if settings.name is None:  # Two projects may have the same function.
             folder = Path(self._file).parent if self._file else Path.cwd()
-            found.parts.append(("the project's folder", str(folder)))
+            found.parts.append(
+                ("the project's folder", find_program_folder() or str(folder))
+            )
         return found
 
     def _add_release(self, node: Lifecycle, found: Dependencies) -> str:
         """Return the project's digest; add what else belongs to the release."""
         release = find_release(self._root, self._defined, node.find_store_folder)
-        release = release.extend(found.modules, node.find_store_folder)
+        modules = found.modules
+        is_embedded = self._file is None and is_compiled(self._inner)
+        if is_embedded or find_program_folder() is not None:
+            found.parts.append(("the executable", digest_executable()))
+        else:
+            modules = dict(map(find_code_file, modules, modules.values()))
+        release = release.extend(modules, node.find_store_folder)
         found.parts += release.list_parts(self._module)
         for file in release.list_mounted_files():
             self._add_files(node, found, file, [file])

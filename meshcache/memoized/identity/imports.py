@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import time
@@ -13,18 +14,31 @@ MAX_SKEW: Final = 86_400.0
 """Seconds by which a file server's clock may be ahead of this machine's. A file with a
 later date was written before this machine's clock went wrong."""
 
+PYTHON_SHARE: Final = 0.9
+"""Of the CPU time that a process has used; the rest may be a shell's before `exec`."""
+
 
 def _read_process_age() -> float:
-    """Return a lower bound for the seconds since this process started."""
+    """Return a lower bound for the seconds since this Python program started."""
     if sys.platform == "linux":
         try:
             with open("/proc/self/stat", "rb") as file:  # noqa: PTH123
                 fields = file.read().rpartition(b")")[2].split()
             started = (int(fields[19]) + 1) / os.sysconf("SC_CLK_TCK")
-            return time.clock_gettime(time.CLOCK_BOOTTIME) - started
+            age = time.clock_gettime(time.CLOCK_BOOTTIME) - started
+            # The start time survives `exec`. A process that has had children may have
+            # been an entrypoint's shell, which wrote files before the program began.
+            return min(age, _estimate_program_age()) if int(fields[8]) else age
         except (OSError, ValueError, IndexError):
             pass
     return time.thread_time()
+
+
+def _estimate_program_age() -> float:
+    """Return the seconds for which Python is known to have run in this process."""
+    record = logging.LogRecord("", 0, "", 0, "", None, None)
+    since_logging = record.relativeCreated / 1000  # Servers import that module early.
+    return max(since_logging, PYTHON_SHARE * time.thread_time())
 
 
 def _read_uptime() -> float:

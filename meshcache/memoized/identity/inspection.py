@@ -49,10 +49,21 @@ def has_base(cls: type, *names: str) -> bool:
     return any(base.__name__ in names for base in cls.__mro__)
 
 
+def is_compiled(value: object) -> bool:
+    """Return whether Nuitka or Cython has compiled a function, leaving no bytecode."""
+    return type(value).__name__ in {"compiled_function", "cython_function_or_method"}
+
+
+def has_file(namespace: Namespace) -> bool:
+    """Return whether a module comes from a file, and not from a prompt or a pipe."""
+    return not str(namespace.get("__file__") or "<prompt>").startswith("<")
+
+
 def get_namespace(value: Any) -> Namespace:
     """Return the globals of a module, or of the one that defines *value*."""
-    if type(value) is FunctionType:
-        return value.__globals__
+    if type(value) is FunctionType or is_compiled(value):
+        namespace: Namespace = value.__globals__
+        return namespace
     if not has_type(value, ModuleType):
         cls = value if has_type(value, type) else type(value)
         value = sys.modules.get(str(cls.__module__))

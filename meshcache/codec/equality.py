@@ -1,0 +1,258 @@
+"""Arguments that are equal although their types differ, such as `0` and `0.0`.
+
+A default of `min_price: float = 0` comes back from JSON as `0.0`, and an invalidation
+must reach both calls. This module continues where `forms` ends: it takes a plain key
+apart into
+
+- the *common key*, which all equal arguments share. It has ints for bools and whole
+  floats, floats for the decimals that equal one, sets for frozensets, dicts for their
+  subclasses in `collections`, and frozen models without the list of their set fields;
+- a form, which says where the key had something else.
+
+These forms are recorded with those of `forms`. Their places begin with "=", so releases
+that do not know them pass over them.
+
+A function should have few forms, however its data varies. So each part of a key has a
+place at three levels, and a form uses the coarsest at which its parts agree:
+
+    0   all items of a container share a place
+    1   the values of a dict and the items of a tuple have a place each
+    2   every part has its own place, but a long list of one type has one for all items
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from decimal import Decimal
+from struct import unpack
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from xxhash import xxh32_hexdigest
+
+from meshcache.codec.forms import (
+    CONTAINERS,
+    PLAIN_FORM,
+    Form,
+    Style,
+    has_place_in,
+    join_parts,
+    list_item_tags,
+    list_tags,
+)
+from meshcache.codec.keys import (
+    decode_key,
+    encode_key,
+    join_elements,
+    split_elements,
+)
+
+_Places: TypeAlias = tuple[str, str, str]
+
+_ROOT: Final[_Places] = "=0", "=1", "=2"
+_AS_IS: Final[Style] = "plain", b""
+_FLOAT: Final[Style] = "float", b""
+_DECIMAL: Final[Style] = "decimal", b""
+_DICTS: Final = frozenset(
+    encode_key(f"collections:{name}")
+    for name in ("Counter", "OrderedDict", "defaultdict")
+)
+_NEGATIVE_ZERO: Final = encode_key(-0.0)
+_to_decimal: Final = Decimal.from_float  # Unlike the constructor, it sets no flag.
+_SAMPLES: Final = {
+    ord("."): encode_key(1.0),
+    ord("f"): encode_key(0.5),
+    ord("i"): b"i1",
+}
+_STYLED_TAGS: Final = frozenset(b".FT|QV")
+"""The tags, as `list_tags` returns them, of the parts that may have a style."""
+
+
+class _Part(NamedTuple):
+    """One part of a key. A hint says how a number would be written if it were whole."""
+
+    places: _Places
+    kind: str
+    style: Style
+    is_hint: bool = False
+
+
+def find_equal_form(plain: bytes) -> Form:
+    """Return how a plain key differs from its common key."""
+    parts: list[_Part] = []
+    if _may_have_styles(plain):
+        _collect_parts(plain, _ROOT, parts)
+    if all(part.is_hint or part.style == _AS_IS for part in parts):
+        return PLAIN_FORM
+    return frozenset(_summarize(parts, 0))
+
+
+def make_common(plain: bytes) -> bytes:
+    """Return the common key of a plain key."""
+    if plain[:1] != b"f" and not _may_have_styles(plain):
+        return plain
+    key, _ = _read_style(plain)
+    if key[0] in CONTAINERS:
+        return join_parts(key, [*map(make_common, split_elements(key[1:]))])
+    return key
+
+
+def apply_equal(common: bytes, form: Form) -> bytes:
+    """Return the plain key that has this common key and this form."""
+    styles = {place: style for place, style in form if place[:1] == "="}
+
+    def write(key: bytes, places: _Places) -> bytes:
+        kind, in_list = _get_kind(key), f"{places[2].rpartition('.')[0]}.*"
+        found = (styles.get(at + kind) for at in (places[2], in_list, *places[1::-1]))
+        if key[0] in CONTAINERS and any(has_place_in(key, at, styles) for at in places):
+            key = join_parts(key, [write(*each) for each in _list_parts(key, places)])
+        return _write_style(key, *next(filter(None, found), _AS_IS))
+
+    return write(common, _ROOT)
+
+
+def _may_have_styles(key: bytes) -> bool:
+    tags = list_tags(key)
+    return not _STYLED_TAGS.isdisjoint(tags) or (
+        b"R" in tags and b"collections:" in key
+    )
+
+
+def _collect_parts(key: bytes, places: _Places, parts: list[_Part]) -> None:
+    if key[0] in b"sbn":
+        return
+    tags = list_item_tags(key) if places is not _ROOT else b""
+    if tags and key[:1] == b"[" and not {*b".i"} <= {*tags}:
+        # One number of each kind stands for all items.
+        items = f"{places[0]}.0", f"{places[1]}.0", f"{places[2]}.*"
+        for tag in tags:
+            _collect_parts(_SAMPLES.get(tag, b"n"), items, parts)
+        return
+    common, style = _read_style(key)
+    parts.append(_Part(places, _get_kind(common), style))
+    if common[:1] == b"f":
+        parts.append(_Part(places, "i", _FLOAT, is_hint=True))
+    elif common[:1] == b"Q":
+        parts.append(_Part(places, "f", _DECIMAL, is_hint=True))
+    elif common[0] in CONTAINERS:
+        for each in _list_parts(common, places):
+            _collect_parts(*each, parts)
+
+
+def _summarize(parts: list[_Part], level: int) -> Iterator[tuple[str, Style]]:
+    groups = defaultdict[str, list[_Part]](list)
+    for part in parts:
+        groups[part.places[level] + part.kind].append(part)
+    for place, group in groups.items():
+        certain = [each for each in group if not (level and each.is_hint)] or group
+        if len({each.style for each in certain}) > 1 and level < len(_ROOT) - 1:
+            yield from _summarize(certain, level + 1)
+        elif certain[0].style != _AS_IS:
+            yield place, certain[0].style
+
+
+def _list_parts(key: bytes, places: _Places) -> Iterator[tuple[bytes, _Places]]:
+    """Yield the elements of a container, with their places."""
+    tag, items = key[:1], split_elements(key[1:])
+    first, second, third = places
+    for at, item in enumerate(items):
+        steps: tuple[object, object, object] = at, at, at
+        if tag == b"{":  # Pairs are sorted, so a position may differ in an equal key.
+            name = f"{at % 2}:{_name_key(items[at - at % 2])}"
+            steps = at % 2, at % 2 and name, name
+        elif tag == b"<":
+            steps = 0, 0, _name_key(item)
+        elif tag == b"[" or (tag == b"(" and places is not _ROOT):
+            steps = 0, 0 if tag == b"[" else at, at
+        yield (
+            item,
+            (f"{first}.{steps[0]}", f"{second}.{steps[1]}", f"{third}.{steps[2]}"),
+        )
+
+
+def _name_key(key: bytes) -> str:
+    return xxh32_hexdigest(make_common(key))
+
+
+def _get_kind(common: bytes) -> str:
+    """Return what the parts that may share a style have in common."""
+    if not (model := _split_model(common)):
+        return chr(common[0])
+    # A field that is None has usually not been set.
+    is_none = bytes(each == b"n" for each in split_elements(model[1][1:]))
+    return f"V{xxh32_hexdigest(model[0] + is_none)}"
+
+
+def _split_model(key: bytes) -> list[bytes]:
+    """Return a frozen model's class, fields, set fields, extra and private values."""
+    if key[:1] == b"V":
+        name, payload = split_elements(key[1:])
+        match split_elements(payload[1:]) if payload[:1] == b"[" else None:
+            case [fields, given, _, _] as state if (
+                fields[:1] == b"{" and given[0] in b"n<"
+            ):
+                return [name, *state]
+    return []
+
+
+def _set_given(model: list[bytes], given: bytes) -> bytes:
+    name, fields, _, *rest = model
+    return b"V" + join_elements((name, b"[" + join_elements((fields, given, *rest))))
+
+
+def _read_style(key: bytes) -> tuple[bytes, Style]:  # noqa: PLR0911
+    """Return how a part is written, and its common key apart from its items."""
+    tag = key[:1]
+    if tag in b"FT":
+        return encode_key(int(tag == b"T")), ("bool", b"")
+    if tag == b"f":
+        (number,) = unpack(">d", key[1:])
+        if number.is_integer() and key != _NEGATIVE_ZERO:
+            return encode_key(int(number)), _FLOAT
+    elif tag == b"Q":
+        exact: Any = decode_key(key)
+        if exact.is_finite() and _to_decimal(float(exact)) == exact:
+            return encode_key(float(exact)), _DECIMAL
+    elif tag == b"|":
+        return b"<" + key[1:], ("frozenset", b"")
+    elif (model := _split_model(key)) and model[2] != b"n":
+        return _set_given(model, b"n"), ("given", model[2])
+    elif tag == b"R" and (items := split_elements(key[1:]))[0] in _DICTS:
+        content, rest = split_elements(items[1][1:])
+        order = b""
+        if content[:1] == b"[":  # An OrderedDict has a list of pairs.
+            pairs = [pair[1:] for pair in split_elements(content[1:])]
+            ranks = {pair: b" %d" % at for at, pair in enumerate(sorted(pairs))}
+            content = b"{" + b"".join(ranks)
+            order = b"order" + b"".join(ranks[pair] for pair in pairs)
+        return content, ("subclass", join_elements((items[0], rest, order)))
+    return key, _AS_IS
+
+
+def _write_style(key: bytes, name: str, argument: bytes) -> bytes:
+    """Undo `_read_style`. A value that the style cannot express stays as it is."""
+    if name == "bool":
+        return {b"i0": b"F", b"i1": b"T"}.get(key, key)
+    if name == "frozenset":
+        return b"|" + key[1:]
+    if name == "given":
+        return _set_given(_split_model(key), argument)
+    if name == "subclass":
+        return _write_subclass(key, *split_elements(argument))
+    if name in {"float", "decimal"}:
+        number: Any = decode_key(key)
+        with suppress(OverflowError):
+            written = float(number) if name == "float" else _to_decimal(number)
+            return encode_key(written) if written == number else key
+    return key
+
+
+def _write_subclass(key: bytes, name: bytes, rest: bytes, order: bytes) -> bytes:
+    if order:
+        items, ranks = split_elements(key[1:]), [*map(int, order.split()[1:])]
+        if len(items) != 2 * len(ranks):
+            return key
+        pairs = (b"(" + join_elements(items[2 * at : 2 * at + 2]) for at in ranks)
+        key = b"[" + join_elements(pairs)
+    return b"R" + join_elements((name, b"(" + join_elements((key, rest))))

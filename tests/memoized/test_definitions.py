@@ -1,0 +1,210 @@
+"""A class counts by its definition, wherever it was made."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import types
+from dataclasses import make_dataclass
+from random import Random
+
+import pytest
+
+from meshcache import MISSING
+from meshcache.codec import definitions
+from meshcache.testing import isolated
+from tests.memoized.test_contents import memoize
+
+
+@pytest.fixture
+def cache():
+    """A cache of one release, which therefore tells no classes apart."""
+    with isolated(release="1", per_worker=["site-packages"]) as node:
+        yield node.cache("c")
+
+
+IMPORTS = """
+import dataclasses, enum, pydantic, typing_extensions
+from typing import Annotated, ClassVar, Literal, NamedTuple
+from pydantic import Field
+"""
+CLASSES = """
+Label = enum.Enum("Label", {labels})
+
+class Address(typing_extensions.TypedDict, total={total}):
+    {address}: str
+
+@dataclasses.dataclass
+class Line:
+    amount: {amount} = dataclasses.field(default=0, metadata={metadata})
+
+class Span(NamedTuple):
+    start: int = {start}
+
+class Base(pydantic.BaseModel, extra={extra}):
+    inherited: int = {inherited}
+
+class Answer(Base):
+    __doc__ = {doc}
+    {field}: {annotation} = Field({default}, description={description}, alias={alias})
+    kind: Literal[{kinds}] | None = None
+    size: Annotated[int, Field(lt={limit})] = 0
+    label: Label | None = None
+    address: Address | None = None
+    lines: list[Line] = []
+    span: Span | None = None
+    unit: ClassVar[str] = {unit}
+    _scale: int = {scale}
+"""
+FUNCTIONS = """
+def ask(schema):
+    return repr((schema.model_json_schema(), schema.unit, schema(), schema()._scale))
+
+def by_global():
+    return ask(Answer)
+
+def by_argument(schema):
+    return ask(schema)
+
+def by_instance(answer):
+    return ask(type(answer))
+"""
+VALUES = {
+    "labels": (["paid"], ["paid", "open"]),
+    "total": (True, False),
+    "amount": (int, float),
+    "metadata": ({}, {"description": "net"}),
+    "extra": ("ignore", "forbid"),
+    "annotation": (int, str),
+    "kinds": ("a", "b"),
+    **dict.fromkeys(("start", "inherited", "default", "limit", "scale"), (1, 2)),
+    **dict.fromkeys(("doc", "description", "alias", "unit"), ("one", "two")),
+}
+NAMES = {"address": ("city", "street"), "field": ("total", "net")}
+
+
+def draw_edit(seed):
+    """Return a choice for each part of the classes, and that with one part changed."""
+    random, parts = Random(seed), [*VALUES, *NAMES]
+    before = {part: random.randrange(2) for part in parts}
+    edited = parts[seed % len(parts)]
+    return before, before | {edited: 1 - before[edited]}
+
+
+def write_classes(format_value, choices):
+    values = {part: format_value(part, choices[part]) for part in VALUES}
+    return CLASSES.format(**values, **{p: NAMES[p][choices[p]] for p in NAMES})
+
+
+def format_literal(part, choice):
+    value = VALUES[part][choice]
+    return value.__name__ if isinstance(value, type) else repr(value)
+
+
+@pytest.fixture
+def restart(monkeypatch, tmp_path):
+    """Run a module as a new process would: from a file, or else as a notebook."""
+    pytest.importorskip("pydantic")
+
+    def run(source, data=None):
+        definitions._first_classes.clear()
+        module = types.ModuleType("extraction")
+        if data is not None:
+            if not (file := tmp_path / "extraction.py").exists():
+                file.write_text(source)
+            vars(module).update(__file__=str(file), DATA=data)
+        monkeypatch.setitem(sys.modules, "extraction", module)
+        exec(compile(source, "extraction", "exec", dont_inherit=True), vars(module))
+        return module
+
+    monkeypatch.setattr(definitions, "_first_classes", {})
+    return run
+
+
+def check_answers(cache, module, misses):
+    calls = {
+        "by_global": (),
+        "by_argument": (module.Answer,),
+        "by_instance": (module.Answer(),),
+    }
+    for name, arguments in calls.items():
+        cached = cache.memoize(name=name)(getattr(module, name))
+        assert module.ask(module.Answer) == cached(*arguments), name
+        assert misses == cached.cache_info().misses, name
+
+
+SEEDS = range(len(VALUES) + len(NAMES))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_model_that_is_edited_in_a_notebook_has_new_results(cache, restart, seed):
+    before, after = (write_classes(format_literal, each) for each in draw_edit(seed))
+    answers = set()
+    for classes, misses in (before, 1), (after, 1), (before, 0):
+        check_answers(cache, module := restart(IMPORTS + classes + FUNCTIONS), misses)
+        answers.add(module.ask(module.Answer))
+
+    assert 2 == len(answers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(len(VALUES)))
+def test_a_model_that_a_module_builds_from_data_has_its_own_results(
+    cache, restart, seed
+):
+    before, after = draw_edit(seed)
+    classes = write_classes(lambda part, _: f"DATA[{part!r}]", before)
+    for choices, misses in (before, 1), (after, 1), (before, 0):
+        data = {part: options[choices[part]] for part, options in VALUES.items()}
+        check_answers(cache, restart(IMPORTS + classes + FUNCTIONS, data), misses)
+
+
+@pytest.mark.slow
+def test_the_data_in_a_class_statement_counts_but_not_its_objects(cache, restart):
+    source = """
+import threading
+class Query:
+    def __reduce__(self):
+        raise SystemExit("it has run")
+class Settings:
+    rate, lock, query, _seen = DATA, threading.Lock(), Query(), [id(object()), id([])]
+"""
+    cached = memoize(cache, lambda cls: cls.rate)
+
+    assert [1, 2, 1] == [cached(restart(source, n).Settings) for n in (1, 2, 1)]
+    assert 2 == cached.cache_info().misses
+
+
+def make_schemas(count):
+    return [make_dataclass("Answer", [f"part{n}"]) for n in range(count)]
+
+
+def test_classes_with_one_name_load_side_by_side(cache):
+    async def extract(schema):
+        await asyncio.wait_for(all_loading.wait(), 5)
+        return [*schema.__annotations__]
+
+    async def main():
+        return await asyncio.gather(*map(memoize(cache, extract), make_schemas(6)))
+
+    all_loading = asyncio.Barrier(6)
+
+    assert [[f"part{n}"] for n in range(6)] == asyncio.run(main())
+
+
+def test_classes_with_one_name_do_not_evict_each_other(cache):
+    cached = memoize(cache.node.cache("far", near_ttl=0), lambda text, schema: text)
+    for schema in [*make_schemas(60), *make_schemas(60)[::-1]]:
+        cached("tea", schema)
+
+    assert 60 == cached.cache_info().misses
+
+
+def test_an_invalidation_reaches_the_other_definitions_of_a_name(cache):
+    cached, (old, new) = memoize(cache, lambda text, schema: text), make_schemas(2)
+    cached("tea", new), cached("milk", new)
+
+    cached.invalidate("tea", old)
+
+    assert [MISSING, "milk"] == [cached.peek(text, new) for text in ("tea", "milk")]

@@ -1,0 +1,50 @@
+"""A function that never hits says why, once."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from uuid import uuid4
+
+import pytest
+
+from tests.memoized import test_contents
+from tests.memoized.test_contents import memoize, memoize_many
+
+cache = test_contents.cache
+
+
+@dataclass
+class Request:
+    text: str = "tea"
+    id: object = field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize("decorate", [memoize, memoize_many])
+@pytest.mark.parametrize(
+    ("make", "path"),
+    [
+        (lambda _: Request(), "value.id"),
+        (lambda n: [Request(id=0), Request(id=n)], "value[-1].id"),
+        (lambda n: {"text": "tea", "calls": n}, "value['calls']"),
+        (lambda n: n + 0.5, "value"),
+    ],
+)
+def test_the_part_that_always_differs_is_named(cache, caplog, decorate, make, path):
+    cached = decorate(cache, lambda keys, value: dict.fromkeys(keys))
+    for number in range(210):
+        cached((1,), make(number))
+
+    (message,) = caplog.messages
+    assert f"no hit in 100 calls, and {path} differed" in message
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda n: (n, "en"), lambda n: (f"{n}", [1.5]), lambda n: (Request(id=n // 2), 1)],
+)
+def test_a_cold_cache_and_a_function_with_hits_say_nothing(cache, caplog, make):
+    cached = memoize(cache, lambda a, b: 1)
+    for number in range(210):
+        cached(*make(number))
+
+    assert [] == caplog.messages
