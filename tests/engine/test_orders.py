@@ -40,6 +40,9 @@ DEPLOYS = {
         "abA", (0, 0.3, 6), worker_timeout=4.0, reboots=True
     ),
     "a job on the host that is awaited": Run("abA1B", (0, 6, 1, 0.5, 3.5)),
+    "a job that waits for a third host": Run(
+        "abcC1BA", (0, 0, 0, 6.5, 0.5, 3.5, 2.3), seed=164
+    ),
 }
 
 

@@ -81,11 +81,15 @@ class Standby:
         return self.weight != before
 
     def _is_needed(self) -> bool:
-        """Return whether this host serves, or too few others do."""
+        """Return whether this host serves, or too few others do.
+
+        A restarting host keeps its weight, or it could not take its entries back.
+        """
         serving = {member.host_id for member in self._list_serving()}
         is_short = len(serving) <= self._context.config.replicas
         serves = self.kind is ProcessKind.SERVING or self._context.me.host_id in serving
-        return serves or is_short
+        is_returning = self._context.me.weight and self._store.shared.is_restarting
+        return serves or is_short or bool(is_returning)
 
     def _list_serving(self) -> list[Member]:
         return [m for m in self._router.table.members if announces_serving(m.node_id)]
