@@ -6,10 +6,11 @@ unbound from their nodes, and every call takes the slow path that does check.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from threading import Lock
+from threading import Lock, get_ident
 from typing import Final, final
 from weakref import WeakSet
 
@@ -34,8 +35,11 @@ class _State:
 
 _state: Final = _State()
 _open_blocks: Final[set[object]] = set()
-_blocks: Final = ContextVar[tuple[object, ...]]("meshcache_bypass", default=())
-"""The blocks around the caller. A task or thread can inherit them, and outlive them."""
+_blocks: Final = ContextVar[tuple[tuple[object, int], ...]](
+    "meshcache_bypass", default=()
+)
+"""The blocks around the caller, with their threads. A task may outlive them."""
+_THREADS_INHERIT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
 
 
 @contextmanager
@@ -47,7 +51,7 @@ def bypass() -> Iterator[None]:
 
     Reads miss, and loaders run without storing their results. Writes and invalidations
     still apply. Other threads and tasks keep using the caches, slightly more slowly.
-    Those that inherit the block's context variables bypass them until the block ends.
+    A task that is created in the block inherits it, as it does any context variable.
     """
     with _state.lock:
         _state.depth += 1
@@ -55,7 +59,7 @@ def bypass() -> Iterator[None]:
     for bound in all_bound:
         bound.rebind(None)
     _open_blocks.add(block := object())
-    token = _blocks.set((*_blocks.get(), block))
+    token = _blocks.set((*_blocks.get(), (block, get_ident())))
     try:
         yield
     finally:
@@ -66,8 +70,16 @@ def bypass() -> Iterator[None]:
 
 
 def is_bypassed() -> bool:
-    """Whether the caches are off for the caller."""
-    return not _open_blocks.isdisjoint(_blocks.get())
+    """Whether the caches are off for the caller.
+
+    On free-threaded Python every new thread inherits its parent's blocks. They count
+    there only while they are open, or a pool's thread would never have a cache again.
+    """
+    if not (blocks := _blocks.get()) or not _THREADS_INHERIT:
+        return bool(blocks)
+    return any(
+        block in _open_blocks or thread == get_ident() for block, thread in blocks
+    )
 
 
 def must_unbind(bound: Attached) -> bool:

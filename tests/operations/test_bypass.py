@@ -76,13 +76,32 @@ def test_a_thread_that_starts_in_the_block_uses_the_cache_afterwards(users):
         assert "stored" == pool.submit(users.get, "k").result()
 
 
-def test_an_inherited_bypass_ends_with_its_block(users):
+@pytest.mark.parametrize("threads_inherit", [False, True])
+def test_a_task_that_is_created_in_the_block_keeps_the_bypass(
+    users, monkeypatch, threads_inherit
+):
+    monkeypatch.setattr("meshcache.operations.bypass._THREADS_INHERIT", threads_inherit)
     users.set("k", "stored")
-    with meshcache.bypass():
-        inherited = copy_context()
-        assert None is inherited.run(users.get, "k")
 
-    assert "stored" == inherited.run(users.get, "k")
+    async def read_in_task():
+        with meshcache.bypass():
+            task = asyncio.create_task(users.aget("k"))
+        return await task
+
+    assert asyncio.run(read_in_task()) is None
+
+
+def test_a_thread_that_has_inherited_the_block_keeps_it_until_it_ends(
+    users, monkeypatch
+):
+    monkeypatch.setattr("meshcache.operations.bypass._THREADS_INHERIT", True)
+    users.set("k", "stored")
+    with ThreadPoolExecutor(1) as pool:
+        with meshcache.bypass():
+            inherited = copy_context()
+            assert pool.submit(inherited.run, users.get, "k").result() is None
+
+        assert "stored" == pool.submit(inherited.run, users.get, "k").result()
 
 
 def test_other_tasks_keep_using_the_cache(users):
