@@ -88,6 +88,12 @@ def create_once(path: Path, size: int) -> None:
         draft.unlink(missing_ok=True)
 
 
+def remove_unfinished_copies(store: Path) -> None:
+    """Remove the segments that a killed process has left in the middle of a resize."""
+    for path in store.glob("[0-9]*.*.new"):
+        path.unlink(missing_ok=True)
+
+
 def map_existing(path: Path, size: int | None = None) -> mmap:
     """Map a file after checking its owner, permissions and size."""
     fd = os.open(path, _OPEN)

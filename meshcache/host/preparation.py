@@ -27,7 +27,7 @@ from meshcache.config.units import show_size
 from meshcache.hashing import PARTITIONS
 from meshcache.host import discards
 from meshcache.host.coherence import create_coherence, read_free_bytes
-from meshcache.host.files import create, map_existing
+from meshcache.host.files import create, map_existing, remove_unfinished_copies
 from meshcache.host.lingering import find_expiry
 from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import make_reserver, read_boot_id
@@ -133,6 +133,7 @@ def _reuse(folder: Path, size: Size, open_store: OpenStore) -> None:
     if not can_restart(shared):
         raise _Unusable("its host cannot learn which of them have changed since")
     memories = [_map_segment(folder / str(number)) for number in range(segments)]
+    remove_unfinished_copies(folder)
     if not size.is_required:
         size = Size(shared.max_bytes, segments, is_required=False)
     if words[SharedHeader.BOOT] != read_boot_id():

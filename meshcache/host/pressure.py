@@ -41,14 +41,10 @@ _log = Logger("meshcache.store", defer=True)
 
 
 def manage_memory(handle: StoreHandle) -> None:
-    """Renew reservations, lift caps, settle clears, and warn of a full store."""
+    """Renew reservations, lift caps, and warn of a full store. Call it regularly."""
     store = handle.store
     renew_reservations(store, monotonic())
     lift_caps(handle)
-    if store.shared.cleared.should_settle:  # Otherwise an invalidation would have to.
-        with suppress(LockUnavailable):
-            for pause in store.settle_clears():
-                time.sleep(pause)
     # An observer, which asks for no memory, leaves the warning to the application.
     if handle.path is None or store.shared.processes[4 * (store.me & 0xFFFF) + 1]:
         warn_if_displaced(store, monotonic())

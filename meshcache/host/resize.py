@@ -12,6 +12,7 @@ import errno
 import os
 import time
 from array import array
+from collections.abc import Callable
 from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import Final, cast, final
 
 from meshcache.clock import monotonic
 from meshcache.host.discards import warn_of_discard
-from meshcache.host.files import create
+from meshcache.host.files import create, remove_unfinished_copies
 from meshcache.host.locks import PROCESSES_AT, RESIZE, SEGMENTS_AT
 from meshcache.host.memory import make_reserver
 from meshcache.host.stores import StoreHandle
@@ -52,16 +53,20 @@ these are set ahead of the new segment's next writes."""
 _SEGMENT_BYTES_MIN: Final = 400_000
 """A store keeps its number of segments, so it cannot shrink below this for each."""
 
-_FIRST_SPARE_PART: Final = 32
-_LATER_SPARE_PART: Final = 128
-"""The first rounds leave a part of the main ring free for the entries that are written
-meanwhile, and the later ones a smaller part for the locks and reserved entries."""
-
 _log = Logger("meshcache.store", defer=True)
 
 
-def resize_if_needed(handle: StoreHandle) -> None:
-    """Resize the store if its processes ask for another size."""
+class _Abandoned(Exception):
+    """This process is stopping, or another has replaced the segment."""
+
+
+def resize_if_needed(
+    handle: StoreHandle, is_stopping: Callable[[], bool] = lambda: False
+) -> None:
+    """Resize the store if its processes ask for another size.
+
+    Once this process *is_stopping*, it leaves the rest to a sibling.
+    """
     handle.adopt_size()
     store, shared = handle.store, handle.store.shared
     wanted = max(handle.processes(), default=0)
@@ -74,9 +79,10 @@ def resize_if_needed(handle: StoreHandle) -> None:
     if (wanted == shared.max_bytes and is_uniform) or not handle.locks.try_lock(RESIZE):
         return
     try:
-        _replace_segments(handle, handle.path, wanted)
+        with suppress(_Abandoned):
+            _replace_segments(handle, handle.path, wanted, is_stopping)
     except (OSError, LockUnavailable) as error:
-        if not store.closed:  # Otherwise a sibling continues.
+        if not store.closed:
             _log.warning(
                 "could not resize the store to %d bytes: %r; free some shared memory, "
                 "or lower max_bytes",
@@ -87,30 +93,37 @@ def resize_if_needed(handle: StoreHandle) -> None:
         handle.locks.free(RESIZE)
 
 
-def _replace_segments(handle: StoreHandle, path: Path, wanted: int) -> None:
+def _replace_segments(
+    handle: StoreHandle, path: Path, wanted: int, is_stopping: Callable[[], bool]
+) -> None:
     store, count, lost = handle.store, len(handle.store.segments), 0
     store.follow_resizes()  # Another process may have done some of it just now.
     # Loads in progress still look at their rows, so the table cannot shrink.
     rows = max(header[Words.LEASE_ROWS] for header in store.headers)
     layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count, rows)
+    remove_unfinished_copies(path)
     try:
         for number in range(count):
             if Layout.of(store.headers[number]) != layout:
-                lost += _replace(handle, path, number, layout)
+                lost += _replace(handle, path, number, layout, is_stopping)
     finally:
         warn_of_discard(path, lost, "the resized store has no room for them")
     _log.info("resized the store to %d bytes: %s", wanted, path)
     store.shared.max_bytes = wanted
 
 
-def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> int:
+def _replace(
+    handle: StoreHandle,
+    path: Path,
+    number: int,
+    layout: Layout,
+    is_stopping: Callable[[], bool],
+) -> int:
     """Replace a segment with one of that layout; return how many entries are lost."""
-    for abandoned in path.glob("[0-9]*.new"):
-        abandoned.unlink(missing_ok=True)
     # A worker of release 0.9 may be resizing too, so the name is this copy's own.
     fresh = path / f"{number}.{os.urandom(8).hex()}.new"
     try:
-        copy = _Copy(handle, number, fresh, layout)
+        copy = _Copy(handle, number, fresh, layout, is_stopping)
         copy.run_first_rounds()
         for pause in handle.store.with_segment_lock(number, copy.finish):
             time.sleep(pause)
@@ -126,12 +139,18 @@ class _Copy:
     """The replacement of one segment, in the new file at *path*."""
 
     def __init__(
-        self, handle: StoreHandle, number: int, path: Path, layout: Layout
+        self,
+        handle: StoreHandle,
+        number: int,
+        path: Path,
+        layout: Layout,
+        is_stopping: Callable[[], bool],
     ) -> None:
+        self._is_stopping = is_stopping
         store = self._store = handle.store
         self._number, self._path, self.lost = number, path, 0
         old = self._old = store.headers[number]
-        self._source = store.segments[number]
+        self._source, self._since = store.segments[number], old[Words.STAMPED]
         rooms = old[SMALL + Ring.ROOM] + old[MAIN + Ring.ROOM] - old[Words.INDEX_END]
         reserved = min(layout.total, layout.tables_end + rooms)
         memory = create(path, layout.total, reserved)
@@ -148,24 +167,27 @@ class _Copy:
 
     def run_first_rounds(self) -> None:
         """Copy the entries, the best first, and then those that changed meanwhile."""
+        self._source.survey(monotonic())  # It decides which caches fit a reservation.
         ranks = self._source.rank_slots(monotonic())
         for rank in reversed(range(RANKS * (Worth.LOCK + 1))):
             if rank in ranks:
-                wanted = ranks.translate(bytes(each == rank for each in range(256)))
-                self._run_round(wanted, _FIRST_SPARE_PART)
-        self._run_round(b"", _LATER_SPARE_PART)
+                self._run_round(ranks.translate(bytes(n == rank for n in range(256))))
+        self._target.survey(monotonic())
+        self._run_round()
 
-    def _run_round(self, wanted: bytes, part: int, *, is_last: bool = False) -> None:
-        spare, slot = self._words[MAIN + Ring.SIZE] // part, 0
+    def _run_round(self, wanted: bytes = b"", *, is_last: bool = False) -> None:
+        slot = 0
         while slot < len(self._placed):
-            if self._store.closed or self._old[Words.MOVED]:
-                raise LockUnavailable
+            if self._is_stopping() or self._store.closed or self._old[Words.MOVED]:
+                raise _Abandoned
             if is_last:  # Show waiting writers that this process is not paused.
                 self._old[Words.TURNS] += 1
-            terms = Round(wanted, spare, monotonic(), is_last)
+            terms = Round(wanted, self._since, monotonic(), is_last)
             step = self._source, self._placed, terms, slot
             slot, code, lost = self._target.mirror(*step)
             self.lost += lost
+            if code == Code.TOO_LARGE:
+                raise OSError(errno.ENOSPC, "the held locks do not fit into that size")
             if code:
                 self._grow(code - Code.RESERVE)
 
@@ -176,7 +198,7 @@ class _Copy:
     def finish(self) -> None:
         """Copy the last changes, and replace the segment. Requires its lock."""
         store, old, words = self._store, self._old, self._words
-        self._run_round(b"", _LATER_SPARE_PART, is_last=True)
+        self._run_round(is_last=True)
         for word in (Words.TOKENS, Words.TICK, Words.BONUS):
             words[word] = old[word]
         words[Words.STAMPED] = old[Words.STAMPED] = old[Words.STAMPED] + _VERSIONS

@@ -108,6 +108,10 @@ class Maintenance:
         self._wake()
         return self._join(timeout)
 
+    def is_stopped(self) -> bool:
+        """Return whether a long task should end now."""
+        return self._is_stopped
+
     def report(self, event: Event) -> None:
         """Run the tasks that follow *event* soon. Never blocks."""
         self._events.add(event)

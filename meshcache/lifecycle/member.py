@@ -49,6 +49,7 @@ from meshcache.runtime.runtime import (
     member_of,
 )
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
+from meshcache.store.maintenance import settle_clears
 from meshcache.threads import is_patched, start_detached, start_thread
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.zeromq import ZmqTransport
@@ -294,6 +295,10 @@ class ClusterRunner(Runner):
                 after=(far,),
                 is_urgent=lambda: any(map(has_cap, handle.store.headers)),
             ),
+            "settle clears": Task(
+                lambda: settle_clears(handle.store, self.maintenance.is_stopped),
+                is_urgent=handle.store.shared.cleared.is_expiring,
+            ),
             # A lingering store is resized only once the other hosts are back.
             "resize the store": Task(self._resize_store, after=(near, far)),
             "allow growth": Task(
@@ -332,7 +337,7 @@ class ClusterRunner(Runner):
         self._supersede_stores()
 
     def _resize_store(self) -> None:
-        resize_if_needed(self._handle)
+        resize_if_needed(self._handle, self.maintenance.is_stopped)
         self.runtime.store.follow_resizes()
         self._transport.update_server()
 

@@ -52,42 +52,23 @@ refresh_survey(entries *self, double now)
 }
 
 static void
-count_eviction(entries *self, uint64_t meta)
-{
-    entries_count(self, UNEXPIRED, 1);
-    entries_count(self, RESERVED, has_reservation(self, meta));
-    account_at(self, meta)[ACCOUNT_EVICTIONS]++;
-    account_at(self, meta)[ACCOUNT_WRITTEN] |= 1;
-}
-
-static void
 evict_slot(entries *self, size_t slot)
 {
-    if ((int64_t)slot != self->replaced) {
-        count_eviction(self, meta_at(self, self->index[slot].offset));
-        self->words[WORD_EVICTED + (self->index[slot].use > AGE_MAX)] += EVENT_WEIGHT;
+    if ((int64_t)slot == self->replaced) {
+        entries_unlink(self, slot, 0);
+        return;
     }
+    entries_count(self, UNEXPIRED, 1);
+    entries_count(self, RESERVED, has_reservation(self, meta_at(self, self->index[slot].offset)));
+    account_at(self, meta_at(self, self->index[slot].offset))[ACCOUNT_EVICTIONS]++;
+    account_at(self, meta_at(self, self->index[slot].offset))[ACCOUNT_WRITTEN] |= 1;
+    self->words[WORD_EVICTED + (self->index[slot].use > AGE_MAX)] += EVENT_WEIGHT;
     entries_unlink(self, slot, 0);
 }
 
-/* Evict a new entry that has got no slot. */
-static void
-evict_unlinked(entries *self, uint32_t offset)
-{
-    uint64_t meta = meta_at(self, offset);
-    entries_forget(self, offset);
-    if (offset >= ring_first(self, MAIN))
-        self->words[WORD_GARBAGE] += extent(meta);
-    if (account_of(meta) != ACCOUNT_INTERNAL) {
-        entries_count(self, CONFLICTS, 1);
-        count_eviction(self, meta);
-    }
-}
-
-/* Empty the least valuable slot of the full set that starts at FIRST; -1 if a key that has
- * META may displace none. */
+/* Empty one slot of the full set that starts at FIRST; -1 if all are pinned. */
 static int64_t
-vacate_slot(entries *self, size_t first, uint64_t meta, double now)
+vacate_slot(entries *self, size_t first, double now)
 {
     int64_t victim = -1;
     uint64_t highest = 0;
@@ -107,21 +88,20 @@ vacate_slot(entries *self, size_t first, uint64_t meta, double now)
             victim = (int64_t)slot;
         }
     }
-    if (victim < 0 || (judge_entry(self, meta) < WORTH_RESERVED &&
-                       judge_slot(self, (size_t)victim) >= WORTH_RESERVED))
-        return -1;
-    entries_count(self, CONFLICTS, 1);
-    evict_slot(self, (size_t)victim);
+    if (victim >= 0) {
+        entries_count(self, CONFLICTS, 1);
+        evict_slot(self, (size_t)victim);
+    }
     return victim;
 }
 
 /* A slot for a new key: an unused one, else the oldest ghost's, else an entry's. */
 static int64_t
-claim_slot(entries *self, uint64_t hashed, uint64_t meta, double now)
+claim_slot(entries *self, uint64_t hashed, double now)
 {
     size_t first = first_slot(self, hashed);
     int64_t best = find_free_slot(self, first);
-    return best < 0 ? vacate_slot(self, first, meta, now) : best;
+    return best < 0 ? vacate_slot(self, first, now) : best;
 }
 
 static inline uint64_t
@@ -414,6 +394,20 @@ make_room(entries *self, int ring, uint64_t meta, uint64_t size, double now)
                          : make_main_room(self, meta, size, now);
 }
 
+/* Recount and begin a pause, which the caller ends if that has helped; 0 during one. */
+static int
+recount_unless_paused(entries *self, double now)
+{
+    uint64_t now_ms = now > 0 ? (uint64_t)((now < 0x1p40 ? now : 0x1p40) * 1000) : 0;
+    uint64_t pause = self->words[COUNTERS + ENTRIES] / RECOUNTED_PER_MS + 1;
+    uint64_t ahead = self->words[WORD_REFUSING_UNTIL] - now_ms;
+    if (ahead && ahead <= pause)
+        return 0;
+    scan_recount(self, now);
+    self->words[WORD_REFUSING_UNTIL] = now_ms + pause;
+    return 1;
+}
+
 /* Whether a pinned entry of SIZE bytes may replace the one at OFFSET (0 for none). */
 static int
 fits_pinned(entries *self, uint32_t offset, uint64_t size, int merged, double now)
@@ -425,15 +419,8 @@ fits_pinned(entries *self, uint32_t offset, uint64_t size, int merged, double no
         merged = 1;
     }
     uint64_t most = merged ? 4 * limit : limit + limit / 4;
-    if (size && *used + size > most) {
-        uint64_t now_ms = now > 0 ? (uint64_t)(fmin(now, (double)(1ULL << 40)) * 1000) : 0;
-        uint64_t pause = self->words[COUNTERS + ENTRIES] / RECOUNTED_PER_MS;
-        uint64_t ahead = self->words[WORD_LOCKS_RECOUNT_AT] - now_ms;
-        if (!ahead || ahead > pause + 1) {
-            scan_recount(self, now);
-            self->words[WORD_LOCKS_RECOUNT_AT] = *used > limit ? now_ms + pause + 1 : 0;
-        }
-    }
+    if (size && *used + size > most && recount_unless_paused(self, now) && *used <= limit)
+        self->words[WORD_REFUSING_UNTIL] = 0;
     return !size || *used + size <= most;
 }
 
@@ -446,8 +433,10 @@ fits_beside_reserved(entries *self, uint64_t meta, uint64_t size, double now)
         return 0;
     if (sum_kept_from(self, meta) <= room - size)
         return 1;
-    scan_recount(self, now);
-    return sum_kept_from(self, meta) <= room - size;
+    if (!recount_unless_paused(self, now) || sum_kept_from(self, meta) > room - size)
+        return 0;
+    self->words[WORD_REFUSING_UNTIL] = 0;
+    return 1;
 }
 
 /* The use of a key that is stored, given its SLOT (-1 for none) and OFFSET. */
@@ -555,19 +544,15 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
         advance_clock(self, size);
     uint16_t use = choose_use(self, of->hashed, slot, offset);
     if (slot < 0)
-        slot = claim_slot(self, of->hashed, meta, of->now);
-    if (slot < 0 && row == ACCOUNT_PINNED)
+        slot = claim_slot(self, of->hashed, of->now);
+    if (slot < 0)
         return TOO_LARGE;
-    uint32_t old = slot < 0 ? 0 : self->index[slot].offset;
+    uint32_t old = self->index[slot].offset;
     count_if_expired(self, old, of->now);
     uint32_t placed = append_record(self, ring, of, version, meta);
     if (ring == MAIN && origin < FROM_BACKLOG)
         store(self->words + WORD_MAIN_LOGGED, self->words[MAIN + HEAD]);
     self->accounts[row * ACCOUNT_WORDS + ACCOUNT_WRITTEN] = 2 * second_of(of->now);
-    if (slot < 0) {
-        evict_unlinked(self, placed);
-        return 0;
-    }
     if (count_tags(of->value, of->valued))
         self->tagged[slot / 8] |= (uint8_t)(1U << slot % 8);
     __atomic_store_n(&self->index[slot].use, use, __ATOMIC_RELEASE);

@@ -4,13 +4,13 @@
 
 #include "segment.h"
 
-enum { MIRROR_SLOTS = 1 << 15 };
+enum { MIRROR_SLOTS = 1 << 15, MIRROR_SPARE_PART = 64 };
 
 typedef struct {
     entries *source, *target;
     uint32_t *placed;
     const uint8_t *wanted; /* NULL to visit all slots. */
-    unsigned long long spare, slot, lost;
+    unsigned long long since, slot, lost;
     double now;
     int is_last;
     uint8_t *value; /* A buffer for the entry that is being copied. */
@@ -50,11 +50,12 @@ mirror_remove(entries *target, uint32_t offset)
         subtract(target->words + COUNTERS + ENTRIES, 1);
         entries_discount(target, offset);
     }
+    memset(target->units + UNIT * ((size_t)offset + 1), 0, (size_t)2 * UNIT);
 }
 
-/* A slot for ENTRY, or -1. If it MAY_DISPLACE one, that is the last of less worth. */
+/* A slot for ENTRY, or -1. It may displace the last one of less than that WORTH. */
 static int64_t
-mirror_claim_slot(entries *target, const request *entry, int may_displace)
+mirror_claim_slot(entries *target, const request *entry, unsigned worth)
 {
     uint32_t old = 0;
     entries_find(target, entry->key, entry->length, entry->hashed, &old);
@@ -62,15 +63,16 @@ mirror_claim_slot(entries *target, const request *entry, int may_displace)
         mirror_remove(target, old);
     size_t first = first_slot(target, entry->hashed);
     int64_t vacant = find_free_slot(target, first);
-    for (size_t slot = first + WAYS; vacant < 0 && may_displace && slot-- > first;)
-        if (judge_slot(target, slot) < WORTH_RESERVED) {
+    for (size_t slot = first + WAYS; vacant < 0 && slot-- > first;)
+        if (judge_slot(target, slot) < worth) {
             entries_free(target, slot);
             vacant = (int64_t)slot;
         }
     return vacant;
 }
 
-/* Copy the entry in SEEN if it fits; return 0, a RESERVE code, or -1 for lack of memory. */
+/* Copy the entry in SEEN if it fits; return 0, TOO_LARGE for a lock that is lost, a RESERVE
+ * code, or -1 for lack of memory. */
 static int
 mirror_copy(mirror_round *round, index_slot seen)
 {
@@ -94,11 +96,17 @@ mirror_copy(mirror_round *round, index_slot seen)
                          .expires = copy.expires};
         uint64_t meta = open_account(target, key, length) << ACCOUNT_SHIFT;
         uint64_t size = (FIXED + length + copy.size + UNIT - 1) & ~(uint64_t)(UNIT - 1);
-        int is_kept = judge_entry(target, meta) >= WORTH_RESERVED;
+        unsigned worth = judge_entry(round->source, meta_at(round->source, seen.offset));
         int ring = ring_room(target, SMALL, size, 0) == FULL ? MAIN : SMALL;
-        uint64_t spare = ring == SMALL || is_kept ? 0 : round->spare;
-        code = ring_room(target, ring, size, ring_slack(target, ring) + spare);
-        int64_t slot = code ? -1 : mirror_claim_slot(target, &entry, is_kept && round->is_last);
+        uint64_t parts = 4 - 2 * (copy.version > round->since) - (worth == WORTH_RESERVED);
+        uint64_t spare = ring == SMALL || worth == WORTH_LOCK
+                             ? ring_slack(target, ring)
+                             : target->words[MAIN + SIZE] / MIRROR_SPARE_PART * parts;
+        code = ring_room(target, ring, size, spare);
+        unsigned above = round->is_last && worth >= WORTH_RESERVED ? worth : WORTH_REST;
+        int64_t slot = code ? -1 : mirror_claim_slot(target, &entry, above);
+        if (slot < 0 && code < RESERVE && above == WORTH_LOCK)
+            code = TOO_LARGE;
         if (slot >= 0) {
             uint32_t placed = append_record(target, ring, &entry, copy.version, meta);
             account_at(target, meta)[ACCOUNT_WRITTEN] = 2 * second_of(round->now);
@@ -172,7 +180,7 @@ segment_mirror(PyObject *object, PyObject *arguments)
     Py_buffer placed;
     Py_ssize_t wanted = 0;
     if (!PyArg_ParseTuple(arguments, "O!w*(y#Kdp)K", Py_TYPE(object), &source, &placed,
-                          &round.wanted, &wanted, &round.spare, &round.now, &round.is_last,
+                          &round.wanted, &wanted, &round.since, &round.now, &round.is_last,
                           &round.slot))
         return NULL;
     round.source = &((segment *)source)->entries;

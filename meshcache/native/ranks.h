@@ -8,7 +8,24 @@ static void
 rank_slots(const entries *self, double now, uint8_t *ranks)
 {
     reservations unspent;
+    cache_uses uses;
     read_reservations(self, &unspent);
+    sum_caches(self, &uses);
+    uint8_t worths[ACCOUNTS_MAX];
+    uint64_t *budgets[ACCOUNTS_MAX] = {NULL}; /* Of the rows whose cache does not fit. */
+    for (uint64_t row = 0; row < ACCOUNTS_MAX; row++) {
+        uint64_t cache = account_at(self, row << ACCOUNT_SHIFT)[ACCOUNT_CACHE];
+        size_t place = find_reservation(&unspent, cache);
+        size_t use = find_cache(&uses, cache);
+        unsigned worth = judge_entry(self, row << ACCOUNT_SHIFT);
+        worth = worth == WORTH_RESERVED ? WORTH_SHARE : worth;
+        if (place < unspent.count && use < uses.count &&
+            uses.caches[use].bytes > unspent.parts[place])
+            budgets[row] = unspent.parts + place;
+        else if (place < unspent.count)
+            worth = WORTH_RESERVED;
+        worths[row] = (uint8_t)worth;
+    }
     memset(ranks, 0, self->slots);
     uint64_t used = count_sets(self) * WAYS;
     for (uint64_t slot = 0; slot < used; slot++) {
@@ -17,14 +34,12 @@ rank_slots(const entries *self, double now, uint8_t *ranks)
         if (!seen.offset || seen.offset >= self->end)
             continue;
         uint64_t meta = meta_at(self, seen.offset);
-        unsigned worth = judge_entry(self, meta);
-        size_t place = find_reservation(&unspent, account_at(self, meta)[ACCOUNT_CACHE]);
-        if (place < unspent.count && unspent.parts[place] && is_live_at(self, seen.offset, now)) {
+        unsigned worth = worths[account_of(meta)];
+        uint64_t *budget = budgets[account_of(meta)];
+        if (budget && *budget && is_live_at(self, seen.offset, now)) {
             worth = WORTH_RESERVED;
-            subtract(unspent.parts + place, extent(meta));
+            subtract(budget, extent(meta));
         }
-        else if (worth == WORTH_RESERVED)
-            worth = WORTH_SHARE;
         ranks[slot] = (uint8_t)(RANKS * worth + (seen.use >> RANK_SHIFT));
     }
 }

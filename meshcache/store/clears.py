@@ -98,6 +98,10 @@ class Clears(Sketch):
         """Whether the marks are not exact, or have reached their last epoch."""
         return self._has_foreign_mark() or self._count_epochs_left(4) <= 1
 
+    def is_expiring(self) -> bool:
+        """Return whether the marks are exact, and have reached their last epoch."""
+        return self._count_epochs_left(4) == 1 and not self._has_foreign_mark()
+
     @property
     def must_settle(self) -> bool:
         """Whether the marks are exact, and the table is about to forget one."""

@@ -21,6 +21,7 @@ the tail has passed such a run before the free memory is used up.
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, final
 
@@ -53,8 +54,8 @@ _PINNED_PART: Final = 16
 _PINNED_BYTES_MAX: Final = 1 << 20
 """Limits for held locks: a part of the main ring, and bytes in a segment."""
 _RECOUNTED_PER_MS: Final = 1000
-"""While held locks exceed their limit, a recount is followed by a pause of 1 ms for so
-many entries. Otherwise each refused lock would cost one."""
+"""A recount that has found no room for a write is followed by a pause of 1 ms for so
+many entries. Otherwise each refused write would cost one."""
 
 _MOVE_COST: Final = 4096
 """The cost of a relocation, in addition to its size in bytes."""
@@ -159,19 +160,15 @@ class Allocator:
         if not offset and origin != Origin.SNAPSHOT:
             entries.policy.advance_clock(size)
         use = self._choose_use(hashed, slot, offset)
-        slot = slot if slot >= 0 else self._claim_slot(hashed, meta, now)
-        if slot < 0 and row == PINNED:
+        if slot < 0 and (slot := self._claim_slot(hashed, now)) < 0:
             return TOO_LARGE
+        entries.count_if_expired(entries.offsets[slot], now)
         placed = ring.append(record, size)
         if ring is self._main and not bulk:
             self._words[Words.MAIN_LOGGED] = ring.words[Ring.HEAD]
         entries.accounts.note_write(row, now)
-        if slot < 0:
-            self._evict_unlinked(placed)
-        else:
-            entries.count_if_expired(entries.offsets[slot], now)
-            entries.link(slot, hashed, placed, use, tagged=bool(tags_of(entry.value)))
-            self._note_stored(meta, size, now, evictions, is_new=not offset)
+        entries.link(slot, hashed, placed, use, tagged=bool(tags_of(entry.value)))
+        self._note_stored(meta, size, now, evictions, is_new=not offset)
         return 0
 
     def _note_stored(
@@ -222,18 +219,13 @@ class Allocator:
         Locks that are held already, here or on another host, get a higher limit. New
         ones may exceed theirs by a quarter, so that recounts are rare.
         """
-        entries, words = self._entries, self._words
+        entries = self._entries
         limit = min(self._main.words[Ring.SIZE] // _PINNED_PART, _PINNED_BYTES_MAX)
         if entries.is_live_at(offset, now):
             size, merged = max(size - extent(entries.metas[offset]), 0), True
         most = 4 * limit if merged else limit + limit // 4
         if size and entries.accounts.pinned_bytes + size > most:
-            now_ms = int(min(max(now, 0), 2**40) * 1000)
-            pause = entries.count_entries() // _RECOUNTED_PER_MS
-            if not 0 < words[Words.LOCKS_RECOUNT_AT] - now_ms <= pause + 1:
-                recount(entries, now)
-                is_full = entries.accounts.pinned_bytes > limit
-                words[Words.LOCKS_RECOUNT_AT] = now_ms + pause + 1 if is_full else 0
+            self._recount(now, lambda: entries.accounts.pinned_bytes <= limit)
         return not size or entries.accounts.pinned_bytes + size <= most
 
     def _fits_beside_reserved(self, meta: int, size: int, now: float) -> bool:
@@ -244,8 +236,16 @@ class Allocator:
         sum_kept = self._entries.accounts.sum_kept_from
         room = self._main.words[Ring.SIZE] - self._main.slack - size
         if 0 <= room < sum_kept(meta):
-            recount(self._entries, now)
+            self._recount(now, lambda: sum_kept(meta) <= room)
         return sum_kept(meta) <= room
+
+    def _recount(self, now: float, has_helped: Callable[[], bool]) -> None:
+        """Recount before a write is refused, unless that has just been in vain."""
+        now_ms = int(min(max(now, 0), 2**40) * 1000)
+        pause = self._entries.count_entries() // _RECOUNTED_PER_MS + 1
+        if not 0 < self._words[Words.REFUSING_UNTIL] - now_ms <= pause:
+            recount(self._entries, now)
+            self._words[Words.REFUSING_UNTIL] = 0 if has_helped() else now_ms + pause
 
     def _judge(self, slot: int) -> int:
         entries = self._entries
@@ -264,18 +264,18 @@ class Allocator:
         self._entries.count(Counted.GHOSTS, policy.age_of(use) <= GHOST_AGE)
         return policy.admit(hashed, use)
 
-    def _claim_slot(self, hashed: int, meta: int, now: float) -> int:
+    def _claim_slot(self, hashed: int, now: float) -> int:
         """Return a slot for a new key: unused, else the oldest ghost's, else freed."""
         entries = self._entries
         first = entries.index.find_set(hashed, entries.index.count_sets()) * WAYS
         slot = entries.find_free_slot(first)
-        return self._vacate_slot(first, meta, now) if slot < 0 else slot
+        return self._vacate_slot(first, now) if slot < 0 else slot
 
-    def _vacate_slot(self, first: int, meta: int, now: float) -> int:
-        """Empty the least valuable slot of a full set, for a key that has *meta*.
+    def _vacate_slot(self, first: int, now: float) -> int:
+        """Empty and return a full set's least valuable slot; -1 if all are locks.
 
-        Returns:
-            the slot, or -1 if the set has only entries that this key may not displace.
+        That may be a reserved entry's, whatever the new key is worth. Otherwise that
+        key could never be stored, and its counter would never count.
         """
         entries, victim, lowest = self._entries, -1, (Worth.LOCK, 0)
         self._refresh_survey(now)
@@ -289,35 +289,19 @@ class Allocator:
             value = worth, -entries.policy.score(entries.uses[slot])
             if worth < Worth.LOCK and value < lowest:
                 victim, lowest = slot, value
-        is_outranked = entries.accounts.judge(meta) < Worth.RESERVED <= lowest[0]
-        if victim < 0 or is_outranked:
-            return -1
-        entries.count(Counted.CONFLICTS)
-        self._evict(victim)
+        if victim >= 0:
+            entries.count(Counted.CONFLICTS)
+            self._evict(victim)
         return victim
 
     def _evict(self, slot: int) -> None:
-        entries = self._entries
+        entries, meta = self._entries, self._entries.metas[self._entries.offsets[slot]]
         if slot != self._replaced:  # Otherwise its new value follows.
-            self._count_eviction(entries.metas[entries.offsets[slot]])
+            entries.count(Counted.UNEXPIRED)
+            entries.count(Counted.RESERVED, entries.accounts.has_reservation(meta))
+            entries.accounts.count_eviction(meta)
             entries.policy.note_eviction(entries.uses[slot])
         entries.unlink(slot, 0)
-
-    def _evict_unlinked(self, offset: int) -> None:
-        """Evict a new entry that has got no slot. Backups still find it in the log."""
-        entries, meta = self._entries, self._entries.metas[offset]
-        entries.raise_removed(offset)
-        if offset >= self._main.first:
-            entries.adjust(Words.GARBAGE, extent(meta))
-        if account_of(meta) != INTERNAL:
-            entries.count(Counted.CONFLICTS)
-            self._count_eviction(meta)
-
-    def _count_eviction(self, meta: int) -> None:
-        entries = self._entries
-        entries.count(Counted.UNEXPIRED)
-        entries.count(Counted.RESERVED, entries.accounts.has_reservation(meta))
-        entries.accounts.count_eviction(meta)
 
     # --- rings -------------------------------------------------------------------
 

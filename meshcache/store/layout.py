@@ -237,7 +237,7 @@ class Words:
     RECOUNT_AT: Final = (
         49  # The sum of the heads from which a recount is due; scans.py.
     )
-    LOCKS_RECOUNT_AT: Final = 50  # The same for locks, in monotonic milliseconds.
+    REFUSING_UNTIL: Final = 50  # The millisecond until which a refusal needs none.
     RESERVED_ENTRIES: Final = 51  # At least the entries of caches with a reservation.
     # Readers need the next two words, so they share no cache line with busy ones.
     USED_SETS: Final = 56  # See index.py.

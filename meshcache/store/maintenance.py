@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from meshcache.store.counters import Counted
 from meshcache.store.layout import SharedHeader, Words
 from meshcache.store.scans import SURVEY_ENTRIES
-from meshcache.store.store import Store
+from meshcache.store.store import LockUnavailable, Store
 
 _SURVEYS_MIN: Final = 2
 _SURVEYS_MAX: Final = 512
 """Background surveys of one segment in one round."""
+
+
+def settle_clears(store: Store, is_stopping: Callable[[], bool]) -> None:
+    """Settle the clears if that is due, so that no invalidation has to wait for it."""
+    if store.shared.cleared.should_settle:
+        with suppress(LockUnavailable):
+            for pause in store.settle_clears():
+                if is_stopping():
+                    return
+                time.sleep(pause)
 
 
 def retire_dead(store: Store, now: float) -> None:

@@ -20,15 +20,15 @@ from operator import or_
 from typing import Final, NamedTuple
 
 from meshcache.codec.envelope import tags_of
-from meshcache.store.accounts import Worth
+from meshcache.store.accounts import PINNED, Worth
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
-from meshcache.store.layout import UNIT, WAYS
+from meshcache.store.layout import UNIT, WAYS, Ring
 from meshcache.store.record import (
-    ACCOUNT_SHIFT,
     FIXED,
     FIXED_BYTES,
     RETIRED,
+    account_of,
     encode,
     hash_of,
 )
@@ -36,19 +36,23 @@ from meshcache.store.rings import FULL, RESERVE, TOO_LARGE
 
 SLOTS_PER_STEP: Final = 1 << 15
 
+_SPARE_PART: Final = 64
+"""Old entries leave four such parts of the target's main ring free, or three if they
+are reserved. Those written during the copy leave two fewer, and locks leave none."""
+
 
 class Round(NamedTuple):
     """One pass over the source's index.
 
     Attributes:
         wanted: a byte for each slot, which is 0 to skip it; empty to visit all.
-        spare: bytes of the target that only locks and reserved entries may take.
+        since: the source's newest version when the first round began.
         now: monotonic seconds.
         is_last: whether the caller holds the source's lock.
     """
 
     wanted: bytes
-    spare: int
+    since: int
     now: float
     is_last: bool
 
@@ -59,8 +63,9 @@ def mirror(
     """Run one step of a round, from the slot *first* on.
 
     Returns:
-        the next slot; 0, or `RESERVE` plus the ring of the target that must grow first;
-        and in the last round, the number of live entries that did not fit.
+        the next slot; a code; and in the last round, how many live entries did not fit.
+        The code is 0, `RESERVE` plus the ring of the target that must grow first, or in
+        the last round `TOO_LARGE` if a held lock does not fit.
     """
     end, lost = min(first + SLOTS_PER_STEP, len(placed)), 0
     used = source.index.count_sets() * WAYS
@@ -82,8 +87,9 @@ def mirror(
         stored = target.count_entries()
         if source.is_live_at(offset, terms.now):
             code, placed[slot] = _copy(source, target, terms, offset, source.uses[slot])
-            if code >= RESERVE:
-                return slot, code, lost
+            is_lock = account_of(source.metas[offset]) == PINNED
+            if code >= RESERVE or (code and is_lock and terms.is_last):
+                return slot, max(code, TOO_LARGE), lost
             lost += terms.is_last and stored == target.count_entries()
         if terms.is_last and not placed[slot]:
             source.raise_removed(offset)
@@ -104,6 +110,9 @@ def _remove_copy(target: Entries, offset: int) -> None:
         target.index.slots[slot] = 0
         target.count(Counted.ENTRIES, -1)
         target.discount(offset)
+    # Another slot may have it as its copy, if a writer moved it during a round. With
+    # this version and checksum, it equals no entry.
+    target.metas[offset + 1] = target.metas[offset + 2] = 0
 
 
 def _copy(
@@ -113,22 +122,24 @@ def _copy(
     key = source.key_at(offset)
     entry = source.copy(offset, key) if key else None
     if entry is None or not entry.expires > terms.now:
-        return TOO_LARGE, 0  # A writer has just replaced it.
+        return 0, 0  # A writer has just replaced it.
     hashed, row = hash_of(key), target.accounts.open(key)
     size = FIXED_BYTES + len(key) + len(entry.value) + UNIT - 1 & -UNIT
-    is_kept = target.accounts.judge(row << ACCOUNT_SHIFT) >= Worth.RESERVED
+    worth = source.accounts.judge(source.metas[offset])
     ring, code = target.small, target.small.test_fit(size, 0)
     if code == FULL:
-        ring = target.main
-        code = ring.test_fit(size, ring.slack + (0 if is_kept else terms.spare))
+        ring, is_recent = target.main, entry.version > terms.since
+        parts = (4 - 2 * is_recent - (worth == Worth.RESERVED)) * (worth < Worth.LOCK)
+        spare = ring.words[Ring.SIZE] // _SPARE_PART * parts
+        code = ring.test_fit(size, max(ring.slack, spare))
     if code:
         return code, 0
     if old := target.find(key, hashed)[1]:  # The source has it in another slot now.
         _remove_copy(target, old)
     first = target.index.find_set(hashed, target.index.count_sets()) * WAYS
     slot = target.find_free_slot(first)
-    if slot < 0 and is_kept and terms.is_last:
-        slot = _displace(target, first)
+    if slot < 0 and worth >= Worth.RESERVED and terms.is_last:
+        slot = _displace(target, first, worth)
     if slot < 0:
         return TOO_LARGE, 0
     copied = ring.append(encode(key, entry, row), size)
@@ -137,10 +148,10 @@ def _copy(
     return 0, copied
 
 
-def _displace(target: Entries, first: int) -> int:
-    """Empty a full set's last slot that is not reserved; return it, or -1."""
+def _displace(target: Entries, first: int, worth: int) -> int:
+    """Empty a full set's last slot of less than that *worth*; return it, or -1."""
     for slot in reversed(range(first, first + WAYS)):
-        if target.accounts.judge(target.metas[target.offsets[slot]]) < Worth.RESERVED:
+        if target.accounts.judge(target.metas[target.offsets[slot]]) < worth:
             target.unlink(slot)
             return slot
     return -1

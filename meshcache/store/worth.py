@@ -35,8 +35,9 @@ from meshcache.store.accounts import CacheUse, Worth
 from meshcache.store.entries import Entries
 from meshcache.store.layout import MAIN, SMALL, WAYS, Ring, SharedHeader, Words
 from meshcache.store.policy import RANK_SHIFT, RANKS
-from meshcache.store.record import extent
+from meshcache.store.record import ACCOUNT_SHIFT, account_of, extent
 
+_ROWS: Final = 256
 _DEFAULT_PART: Final = 16
 _UNRESERVED_PART: Final = 4
 _ABANDONED_SECONDS: Final = 1800
@@ -103,17 +104,26 @@ def rank_slots(entries: Entries, now: float) -> bytes:
     Of a cache that exceeds its reservation, as many live entries as fit count as
     reserved. This needs no lock.
     """
-    accounts, unspent = entries.accounts, read_reservations(entries)
-    ranks, used = bytearray(entries.layout.slots), entries.index.count_sets() * WAYS
-    for slot in compress(count(), entries.offsets[:used]):
-        if not 0 < (offset := entries.offsets[slot]) < entries.end:
-            continue
-        meta = entries.metas[offset]
+    accounts, caches = entries.accounts, entries.accounts.sum_caches()
+    unspent, worths, contested = read_reservations(entries), [], set()
+    for meta in range(0, _ROWS << ACCOUNT_SHIFT, 1 << ACCOUNT_SHIFT):
         worth, cache = accounts.judge(meta), accounts.get_cache(meta)
-        if unspent.get(cache, 0) > 0 and entries.is_live_at(offset, now):
-            worth = Worth.RESERVED
-            unspent[cache] -= extent(meta)
-        elif worth == Worth.RESERVED:
-            worth = Worth.SHARE
-        ranks[slot] = RANKS * worth + (entries.uses[slot] >> RANK_SHIFT)
+        if cache in unspent and caches.get(cache, CacheUse()).bytes <= unspent[cache]:
+            worth = Worth.RESERVED  # All of it fits, even with its dead entries.
+        elif cache in unspent or worth == Worth.RESERVED:
+            worth = min(worth, Worth.SHARE)
+            contested.add(account_of(meta))
+        worths.append(RANKS * worth)
+    ranks, used = bytearray(entries.layout.slots), entries.index.count_sets() * WAYS
+    offsets, uses, metas = entries.offsets[:used], entries.uses, entries.metas
+    for slot in compress(count(), offsets):
+        if not 0 < (offset := offsets[slot]) < entries.end:
+            continue
+        rank = worths[row := metas[offset] >> ACCOUNT_SHIFT & _ROWS - 1]
+        if row in contested:
+            cache = accounts.get_cache(metas[offset])
+            if unspent.get(cache, 0) > 0 and entries.is_live_at(offset, now):
+                rank = RANKS * Worth.RESERVED
+                unspent[cache] -= extent(metas[offset])
+        ranks[slot] = rank + (uses[slot] >> RANK_SHIFT)
     return bytes(ranks)

@@ -1,11 +1,14 @@
 """The cost of a full host store by its size, and lock retries with 16 writers.
 
-    python tests/benchmarks/bench_store.py [--only sizes|writers] [--quick] [--json]
+    python tests/benchmarks/bench_store.py [--only sizes|writers|resize] [--quick]
 
 `sizes` fills a store with tagged 1,000-byte values and runs traffic that evicts. It
 reports the CPU time of `get` and `set` on random keys with the near cache off, and the
 longest CPU time of each kind of step under a segment's lock. `writers` counts the
 retries of 16 processes that write as fast as they can, by the number of segments.
+`resize` has a second process raise `max_bytes` by half, as in a reload, while the first
+writes a thousand times a second. The store has 3,000 small entries for each MB, with a
+reservation. It reports the longest write, and the CPU time of a segment's recount.
 """
 
 from __future__ import annotations
@@ -23,10 +26,11 @@ from typing import Any
 import meshcache
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_store
-from meshcache.store.layout import Words
+from meshcache.store.layout import SharedHeader, Words
 from meshcache.testing import isolated
 
 VALUE = bytes(1000)
+RESERVED_BYTES = SharedHeader.RESERVATIONS + 1
 WRITERS = 16
 WRITERS_BYTES = 1_024_000_000
 
@@ -128,18 +132,69 @@ def measure_writers(segments: int, calls: int) -> dict[str, float]:
     }
 
 
+def run_resizer(folder: str, size: int, may_start: Any, may_end: Any) -> None:
+    may_start.wait(3600)
+    with meshcache.Node(cluster="bench", runtime_dir=folder, max_bytes=size):
+        may_end.wait(3600)
+
+
+def measure_resize(megabytes: int) -> dict[str, float]:
+    context, size = multiprocessing.get_context("spawn"), megabytes * 10**6
+    events, count, rng = (context.Event(), context.Event()), megabytes * 3000, Random(1)
+    memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
+    with (
+        tempfile.TemporaryDirectory(dir=memory) as folder,
+        meshcache.Node(cluster="bench", runtime_dir=folder, max_bytes=size) as node,
+    ):
+        arguments = folder, size * 3 // 2, *events
+        (resizer := context.Process(target=run_resizer, args=arguments)).start()
+        cache = node.cache("c", ttl=None, codec="bytes", reserve=size // 2)
+        for first in range(0, count, 1000):
+            cache.set_many(dict.fromkeys(range(first, first + 1000), bytes(100)))
+        store, longest, began = cache.region.bind().store, 0.0, 0.0
+        stored, first = store.stats(1)["entries"], store.headers[0]
+        first[Words.RECOUNT_AT] = (
+            1  # The next survey finds the cache over its reservation.
+        )
+        reserved, store.shared.words[RESERVED_BYTES] = size // 2, 64
+        recount_ms = longest_ms(lambda _: store.segments[0].survey(monotonic()), [0])
+        store.shared.words[RESERVED_BYTES] = reserved
+        store.segments[0].survey(monotonic())
+        events[0].set()
+        while store.shared.max_bytes == size:
+            start = monotonic()
+            cache.set(rng.randrange(count), bytes(100))
+            longest = max(longest, monotonic() - start)
+            began = began or (start if store.shared.processes[4] else 0.0)
+            sleep(0.001)
+        seconds = monotonic() - began
+        store.follow_resizes()
+        lost = stored - store.stats(1)["entries"]
+        events[1].set()
+        resizer.join()
+    return {
+        "seconds": seconds,
+        "longest_set_ms": 1000 * longest,
+        "lost": lost,
+        "recount_ms": recount_ms,
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--only", choices=["sizes", "writers"])
+    parser.add_argument("--only", choices=["sizes", "writers", "resize"])
     parser.add_argument("--megabytes", type=int, nargs="+", default=[64, 640, 4000])
     parser.add_argument("--quick", action="store_true", help="only check that it runs")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     calls, rows = 200 if options.quick else 10_000, {}
-    if options.only != "sizes":
+    if options.only == "resize":
+        for megabytes in [8] if options.quick else options.megabytes:
+            rows[f"{megabytes} MB"] = measure_resize(megabytes)
+    if options.only in {None, "writers"}:
         for segments in [4] if options.quick else [4, 8, 16, 32]:
             rows[f"{segments} segments"] = measure_writers(segments, calls)
-    if options.only != "writers":
+    if options.only in {None, "sizes"}:
         for megabytes in [8] if options.quick else options.megabytes:
             rows[f"{megabytes} MB"] = measure_size(megabytes, calls)
     if options.json:

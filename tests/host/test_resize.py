@@ -121,12 +121,12 @@ def test_a_resize_keeps_the_entries_and_versions_of_each_state(path, state):
     place.leave()
 
 
-@pytest.mark.parametrize("factor", [0.6, 2])
+@pytest.mark.parametrize("factor", [0.8, 1.5])
 def test_a_scan_that_a_resize_interrupts_misses_no_key(path, factor):
     place = opened(open_store(path, 2 * SIZE))
     for key in KEYS:
         write(place, key, b"kept")
-    cursor, found = place.store.walk(0, b"\xff" * (PARTITIONS // 8), 0, 1500)
+    cursor, found = place.store.walk(0, b"\xff" * (PARTITIONS // 8), 0, 700)
     place.store.shared.processes[1] = int(2 * SIZE * factor)
     resize_if_needed(place)
     while cursor:
@@ -152,6 +152,35 @@ def test_a_smaller_store_keeps_the_best_entries_and_counts_the_others(path, capl
     assert None not in [read(place, key) for key in small + pages[::20]]
     (warning,) = caplog.records
     assert 500 < warning.args[0] == [read(place, key) for key in pages].count(None)
+    place.leave()
+
+
+def test_a_worker_that_stops_leaves_the_resize_to_a_sibling(path, caplog):
+    place = opened(open_store(path, SIZE))
+    for key in KEYS:
+        write(place, key, b"kept")
+    files, first = sorted(place.path.iterdir()), place.store.headers[0]
+    place.store.shared.processes[1] = 2 * SIZE
+    resize_if_needed(place, lambda: place.store.headers[0] is not first)
+    assert (SIZE, files) == (size_of(place), sorted(place.path.iterdir()))
+
+    resize_if_needed(place)
+
+    assert (2 * SIZE, {b"kept"}) == (size_of(place), {read(place, k) for k in KEYS})
+    assert [] == caplog.messages
+    place.leave()
+
+
+def test_a_store_does_not_shrink_below_its_held_locks(path, caplog):
+    place = opened(open_store(path, 20 * SIZE))
+    locks = [b"meshcache.locks\0%1000d" % number for number in range(1500)]
+    for key in locks:
+        write(place, key, b"token")
+    place.store.shared.processes[1] = SIZE
+    resize_if_needed(place)
+
+    assert (20 * SIZE, {b"token"}) == (size_of(place), {read(place, k) for k in locks})
+    assert "the held locks do not fit" in caplog.text
     place.leave()
 
 

@@ -10,13 +10,17 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache import Cache, native
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.hashing import key_hash
-from meshcache.host.pressure import manage_memory
+from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
-from meshcache.store.layout import MARKS, SharedHeader
+from meshcache.store.blocks import Selection
+from meshcache.store.entries import Entries
+from meshcache.store.layout import MARKS, SMALL, Ring, SharedHeader
+from meshcache.store.maintenance import settle_clears
+from meshcache.store.partitions import pack
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.store.tags import Sketch
 from meshcache.testing import isolated
+from meshcache.wire.blocks import decode_block
 from tests.host.test_stores import done, opened, read, write
 
 SESSION, PAGE = b"sessions\0ada", b"pages\0home"
@@ -93,7 +97,7 @@ def test_a_clear_holds_if_the_table_forgets_it_before_it_is_settled(place, monke
         turn_table_over(place)
     assert (b"session", None) == read_both(place)
 
-    manage_memory(place)
+    settle_clears(place.store, bool)
     clear(place, *COLLIDING)
     assert (b"session", None) == read_both(place)
 
@@ -106,7 +110,7 @@ def test_a_clear_of_the_previous_release_holds_and_later_ones_are_exact(
     clear(place, *[b"other"] * is_followed)
     assert (b"session", None) == read_both(place)
 
-    manage_memory(place)
+    settle_clears(place.store, bool)
     clear(place, *COLLIDING)
     assert (b"session", None) == read_both(place)
 
@@ -114,6 +118,7 @@ def test_a_clear_of_the_previous_release_holds_and_later_ones_are_exact(
 @pytest.mark.parametrize("mark", [clear, clear_as_release_0_9])
 def test_a_clear_during_a_sweep_is_not_taken_for_settled(place, monkeypatch, mark):
     sweep = Store.sweep
+    mark(place, b"other")
 
     def sweep_and_clear(store):
         yield from sweep(store)
@@ -135,13 +140,27 @@ def test_an_entry_that_arrives_after_a_clear_of_its_cache_is_not_stored(
     store, key = place.store, b"pages\0late"
     version = store.new_version(time_ns())
     mark(place, b"pages")
-    manage_memory(place)
+    settle_clears(place.store, bool)
     if is_forgotten:
         turn_table_over(place)
 
     done(store.merge((key, b"old", version, NEVER), monotonic(), time_ns()))
 
     assert read(place, key) is None
+
+
+def test_a_cleared_entry_that_only_the_log_has_is_sent_as_a_removal(place):
+    store, number = place.store, key_hash(PAGE) >> place.store.shift
+    memory = store.headers[number].obj
+    Entries(store.shared, memory).remove(PAGE, key_hash(PAGE))  # As eviction does.
+    clear(place, b"pages")
+    turn_table_over(place)
+
+    selection = Selection(pack(range(PARTITIONS)), monotonic(), 10**6)
+    head = store.headers[number][SMALL + Ring.HEAD]
+    _, block, _, _ = store.segments[number].read_log(selection, SMALL, 0, head)
+
+    assert [b""] == [each.value for each in decode_block(block) if each.key == PAGE]
 
 
 def test_an_old_session_arrives_although_other_clears_add_up_to_its_cache(place):

@@ -11,9 +11,9 @@ import pytest
 from meshcache import native
 from meshcache.hashing import key_hash
 from meshcache.store.entries import Entries
-from meshcache.store.layout import Layout
+from meshcache.store.layout import Layout, Words
 from meshcache.store.mirror import Round
-from meshcache.store.segment import format_segment
+from meshcache.store.segment import Code, Segment, format_segment
 from tests.native.test_segment import Twins
 from tests.store.conftest import Bench
 from tests.store.test_eviction import count_stored, fill
@@ -30,16 +30,22 @@ class Copy:
         self.bench.memory = mmap.mmap(-1, layout.total)
         format_segment(self.bench.memory, layout, reserved=True)
         self.bench.segment = self.bench.enter(kind)
+        self.since = source.segment_words[Words.STAMPED]
         self.placed = array("I", bytes(4)) * source.layout.slots
 
     def run_round(self, now, wanted=b"", *, is_last=False):
         """Run a round, and return how many entries it has lost."""
         slot = lost = 0
         while slot < len(self.placed):
-            step = self.source.segment, self.placed, Round(wanted, 4000, now, is_last)
+            step = (
+                self.source.segment,
+                self.placed,
+                Round(wanted, self.since, now, is_last),
+            )
             slot, code, more = self.bench.segment.mirror(*step, slot)
-            assert code == 0
-            lost += more
+            is_lock_lost = code == Code.TOO_LARGE  # A resize would give up here.
+            assert is_lock_lost or not code
+            slot, lost = slot + is_lock_lost, lost + more + is_lock_lost
         return lost
 
 
@@ -82,12 +88,49 @@ def test_the_last_round_leaves_an_exact_copy_with_the_same_bytes_in_both(seed, s
     assert len(differences) <= (lost[0] if size < 2_000_000 else 0)
 
 
+def make_copy(source, max_bytes):
+    is_pure = isinstance(source.segment, Segment)
+    return Copy(source, "pure" if is_pure else "compiled", max_bytes)
+
+
+def test_an_entry_that_a_round_has_seen_in_two_slots_is_kept(make):
+    source = make()
+    (key,) = fill(source, b"c", 1)
+    copy, entries = make_copy(source, 2_000_000), Entries(source.shared, source.memory)
+    slot, offset = entries.find(key, key_hash(key))
+    entries.offsets[slot + 1] = offset  # As if read just before a writer reused it.
+    copy.run_round(source.now)
+    entries.offsets[slot + 1] = 0
+
+    copy.run_round(source.now, is_last=True)
+
+    assert 1 == count_stored(copy.bench, [key])
+
+
+def test_a_cache_that_exceeds_its_reservation_leaves_room_for_new_entries(make):
+    source = make(8_000_000)
+    reserve(source, b"catalog", 0.1)
+    reserve(source, b"sessions", 0.1, row=1)
+    fill(source, b"catalog", 600)
+    source.segment.survey(source.now)
+    copy = make_copy(source, 1_600_000)
+    copy.run_round(source.now)
+    fill(source, b"pages", 100)
+    copy.run_round(source.now)
+    kept = fill(source, b"sessions", 15, b"") + fill(
+        source, b"meshcache.locks", 30, b""
+    )
+
+    copy.run_round(source.now, is_last=True)
+
+    assert 45 == count_stored(copy.bench, kept)
+
+
 def test_a_session_that_is_written_during_the_copy_finds_a_slot_in_a_full_index(make):
     source = make(8_000_000)
     reserve(source, b"sessions", 0.4)
     flags = fill(source, b"flags", 2600, b"")
-    kind = "pure" if type(source.segment).__module__.endswith("segment") else "compiled"
-    copy = Copy(source, kind, 1_600_000)
+    copy = make_copy(source, 1_600_000)
     copy.run_round(source.now)
     sessions = fill(source, b"sessions", 50, b"")
 

@@ -168,7 +168,7 @@ def test_a_value_that_needs_the_whole_ring_displaces_expired_reserved_entries(be
 def test_expired_entries_do_not_count_against_a_reservation(make):
     bench = make(16_000_000)
     reserve(bench, b"sessions", 2.4)
-    sessions = fill(bench, b"sessions", 1000)
+    sessions = fill(bench, b"sessions", 1120)
     for turn in range(600):
         bench.now += 1
         bench.put(b"pages\0%d" % turn, bytes(20_000))
@@ -176,7 +176,7 @@ def test_expired_entries_do_not_count_against_a_reservation(make):
             key = b"sessions\0%d.%d" % (turn, number)
             bench.put(key, bytes(400), expires=bench.now + 1)
 
-    assert (1000, 0) == (
+    assert (1120, 0) == (
         count_stored(bench, sessions),
         counter(bench, Counted.RESERVED),
     )
@@ -237,9 +237,11 @@ def test_a_full_set_of_the_index_gives_up_a_share_before_a_reservation(bench):
 
     bench.put(sessions[15])
     assert (16, 0) == (count_stored(bench, sessions), count_stored(bench, [small]))
-    assert Code.VERSION < bench.put(page)
-    assert (16, 0) == (count_stored(bench, sessions), count_stored(bench, [page]))
-    assert 2 == counter(bench, Counted.CONFLICTS) == usage(bench)["small"].evictions
+    assert 0 == counter(bench, Counted.RESERVED)
+
+    bench.put(page)  # A key that could never be stored would give wrong answers.
+    assert (15, 1) == (count_stored(bench, sessions), count_stored(bench, [page]))
+    assert 1 == counter(bench, Counted.RESERVED)
 
 
 @slow_in_python

@@ -29,7 +29,7 @@ from meshcache.engine.replication.terms import Announcement
 from meshcache.model import store_of
 from meshcache.store.backups import BackupState, BackupTable, HostRow, Lag
 from meshcache.store.partitions import pack, split_by_segment, unpack
-from meshcache.store.stream import Ranking, StreamBatch
+from meshcache.store.stream import StreamBatch
 from meshcache.wire.replication import SNAPSHOT_DONE, BackupApplied, StreamCursor
 
 
@@ -219,7 +219,6 @@ class BackupHost:
         digest: that of the partitions that it has reported.
         busy: whether a request or a timer is pending.
         cursors: the acknowledged position in each segment that has kept partitions.
-        rankings: the order of each segment's snapshot, if it has one.
         sent: the positions after the batch that is in flight.
         ahead: the log after those positions, if the host is slow.
         changed: whether the sender must review all backups because of these.
@@ -256,7 +255,6 @@ class BackupHost:
     # The stream.
     busy: bool = False
     cursors: dict[int, StreamCursor] = field(default_factory=dict)
-    rankings: dict[int, Ranking] = field(default_factory=dict)
     sent: dict[int, StreamCursor] = field(default_factory=dict)
     ahead: ReadAhead = field(default_factory=lambda: ReadAhead())  # noqa: PLW0108
     # What the sender has yet to record.
