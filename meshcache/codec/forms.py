@@ -83,7 +83,7 @@ def list_item_tags(key: bytes) -> bytes:
         return b""
     # Under the tag of a set, a list or a tuple inside it shows among the tags.
     tags = list_tags(b"<" + key[1:]).replace(b"<", b"")
-    return b"" if b"<" in list_tags(key) or not _SCALAR_TAGS.issuperset(tags) else tags
+    return tags if _SCALAR_TAGS.issuperset(tags) and b"<" not in list_tags(key) else b""
 
 
 def split_key(key: bytes, place: str = "") -> tuple[bytes, Form]:

@@ -105,9 +105,6 @@ _MAX_CONTAINER_BYTES: Final = 2**32 - 2**28
 """The encoding of one container of an argument must fit a length of four bytes."""
 _PLAIN_MARSHAL: Final = 2
 """The last format of `marshal` that does not record which objects are shared."""
-_FLAT_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
-_FLAT_SLICE: Final = 512
-"""Items of a long list that the compiled encoder gets at once."""
 
 
 class Detailed(NamedTuple):
@@ -175,7 +172,9 @@ def encode_argument(
     details.reading = Reading() if reading is None else reading
     try:
         if type(value) is tuple:  # Nearly every call, so it saves two frames.
-            data = _encode_elements(b"(", value, 0, details, _index)
+            data = _encode_plain(value, 0, details) or _encode_elements(
+                b"(", value, 0, details, _index
+            )
         else:
             data = _encode(value, 0, details)
     except _UnsupportedKey as unsupported:
@@ -302,16 +301,23 @@ def encode_if_compiled(_value: object) -> bytes:
     return b""
 
 
-def _encode_list(values: list[Any], depth: int, details: _Collected) -> bytes:
-    is_allowed = details is not None and depth < MAX_KEY_DEPTH
-    if is_allowed and _FLAT_TYPES.issuperset(map(type, values)):
-        if data := encode_if_compiled(values):
-            return data
-        starts = range(0, len(values), _FLAT_SLICE)
-        parts = [encode_if_compiled(values[at : at + _FLAT_SLICE]) for at in starts]
-        if all(parts):
-            return b"[" + b"".join(part[1:] for part in parts)
-    return _encode_elements(b"[", values, depth, details, _index)
+@native.encode_plain
+def _encode_plain(_value: object, _depth: int, _details: _Details) -> bytes:
+    """Do `_encode` if the compiled encoder can; else return nothing."""
+    return b""
+
+
+def _encode_sequence(
+    tag: bytes,
+    values: list[Any] | tuple[Any, ...],
+    depth: int,
+    details: _Collected,
+    step: Callable[[int], str] = "[{}]".format,
+) -> bytes:
+    """Do `_encode_elements`, with the compiled encoder if all *values* are plain."""
+    if details is not None and (data := _encode_plain(values, depth, details)):
+        return data if data[:1] == tag else tag + data[1:]
+    return _encode_elements(tag, values, depth, details, step)
 
 
 def join_elements(keys: Iterable[bytes]) -> bytes:
@@ -349,6 +355,9 @@ def _encode_set(
 
 
 def _encode_dict(value: dict[object, object], depth: int, details: _Collected) -> bytes:
+    if details is not None and (data := _encode_plain(value, depth, details)):
+        return data
+
     def step(index: int) -> str:
         return f"[{format_value([*value][len(pairs)])}]" if index else ".keys()"
 
@@ -381,10 +390,8 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any, int, _Collected], bytes]]] = {
     float: lambda value, _depth, _details: b"f" + _FLOAT.pack(value),
     str: lambda value, _depth, _details: b"s" + value.encode("utf-8", "surrogatepass"),
     bytes: lambda value, _depth, _details: b"b" + value,
-    tuple: lambda value, depth, details: _encode_elements(
-        b"(", value, depth, details, _index
-    ),
-    list: _encode_list,
+    tuple: partial(_encode_sequence, b"("),
+    list: partial(_encode_sequence, b"["),
     dict: _encode_dict,
     set: lambda value, depth, details: _encode_set(b"<", value, depth, details),
     frozenset: lambda value, depth, details: _encode_set(b"|", value, depth, details),
@@ -550,7 +557,9 @@ def _encode_record(value: Any, depth: int, details: _Collected) -> bytes:
     names, head, order = _arrange_record(_get_key_name(cls, details), *state)
     details += order, sorted(map(str.__str__, given))
     details.are_needed = details.reading.has_content = True
-    values = map(state.__getitem__, names)
+    values = [*map(state.__getitem__, names)]
+    if data := _encode_plain(values, depth, details):
+        return head + data[1:]
     return _encode_elements(head, values, depth, details, lambda at: f".{names[at]}")
 
 
@@ -585,7 +594,7 @@ def _encode_dataclass(
         parts += (name, getattr(value, name))
     if details is not None:
         _add_attributes(details, value, depth)
-    return _encode_elements(b"@", parts, depth, details, lambda at: f".{parts[at - 1]}")
+    return _encode_sequence(b"@", parts, depth, details, lambda at: f".{parts[at - 1]}")
 
 
 def _add_attributes(details: _Details, value: Any, depth: int) -> None:
@@ -608,13 +617,19 @@ def _read(read: Callable[[Any], object], value: object) -> Any:
         raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
 
 
+@lru_cache(maxsize=256)
+def _describe_class(cls: Any, name: str, reads_data: bool) -> bytes:  # noqa: FBT001
+    """Return what the key of an instance needs besides the *name* of its class."""
+    definition = distinguish_class(cls, name)
+    if reads_data and not (found := read_definition(cls)).is_written:
+        return definition + found.digest
+    return definition
+
+
 def _add_class(
     details: _Details, cls: Any, name: str, *, reads_data: bool = True
 ) -> None:
-    definition = distinguish_class(cls, name)
-    if reads_data and not (found := read_definition(cls)).is_written:
-        definition += found.digest
-    details.append(definition)
+    details.append(definition := _describe_class(cls, name, reads_data))
     if definition:
         details.are_needed = True
 

@@ -26,9 +26,11 @@ class Reading(dict[int, tuple[object, object]]):
 
     Attributes:
         has_content: whether the key includes a mutable record, an array or a frame.
+        is_plain: whether the compiled encoder has made the key, so that the arguments
+            are built-in data.
     """
 
-    has_content = False
+    has_content = is_plain = False
     _watched: list[tuple[object, str, object]] | None = None
 
     def add(self, value: object, token: object) -> Reading:

@@ -202,8 +202,12 @@ class Binder:
         Raises:
             KeyRefused: an argument has no stable encoding. The message names it.
         """
+        if encoded := encode_if_compiled(bound):
+            if reading is not None:
+                reading.is_plain = True
+            return encoded
         try:
-            return encode_if_compiled(bound) or encode_argument(bound, reading=reading)
+            return encode_argument(bound, reading=reading)
         except KeyRefused:
             if len(bound) == len(self._kept):
                 self._raise_for_argument(bound)

@@ -26,6 +26,7 @@ from weakref import WeakKeyDictionary
 
 from xxhash import xxh3_64_digest
 
+from meshcache import native
 from meshcache.codec.contents import (
     find_array_reader,
     find_attribute_reader,
@@ -83,6 +84,7 @@ class Call:
         near_key: `canonical` and `spelling` together, for the near cache.
         keyed: what `canonical` was made from: `bound`, or the result of `key=`.
         reading: what was read from the objects in that.
+        located: its keys in the near cache and in the store, once they are known.
     """
 
     args: Bound
@@ -93,6 +95,7 @@ class Call:
     near_key: object
     keyed: object
     reading: Reading
+    located: tuple[object, bytes] | None = None
 
     @property
     def encoded(self) -> bytes | None:
@@ -103,7 +106,9 @@ class Call:
     @property
     def has_objects(self) -> bool:
         """Whether an argument in the key is more than built-in data."""
-        return type(self.canonical) in ENCODINGS and has_object_arguments(self.bound)
+        if self.reading.is_plain or type(self.canonical) not in ENCODINGS:
+            return False
+        return has_object_arguments(self.bound)
 
     @property
     def has_mutable_objects(self) -> bool:
@@ -388,6 +393,7 @@ def _read_fields(value: Any) -> dict[str, Any]:
     return {name: getattr(value, name, None) for name in names}
 
 
+@native.list_orders
 def list_dict_orders(
     value: Any, orders: list[bytes], reading: Reading | None
 ) -> list[bytes]:

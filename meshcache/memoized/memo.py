@@ -152,16 +152,19 @@ class Memo:
             value = near_value(region, near_key := (key, spelling))
             if value is not MISSING:
                 return value
-        runtime = region.runtime
+        runtime, located = region.runtime, None
         if runtime is not None and isinstance(key, ENCODINGS) and self._has_seen(bound):
-            has_objects = has_object_arguments(bound)
+            has_objects = not reading.is_plain and has_object_arguments(bound)
             if not has_objects or True in self.identity.fingerprints:
                 prefix = self._get_prefix(has_objects=has_objects)
-                value = self._read_encoded(runtime, near_key, prefix, key, spelling)
+                located = self._shorten(build_key(prefix, key, spelling), key, near_key)
+                value = self._read_located(runtime, near_key, located)
                 if value is not MISSING:
                     return value
         args, kwargs = self.binder.spread(values)
-        return Call(args, kwargs, bound, key, spelling, near_key, bound, reading)
+        return Call(
+            args, kwargs, bound, key, spelling, near_key, bound, reading, located
+        )
 
     def read_plain(
         self,
@@ -183,15 +186,20 @@ class Memo:
         spelling: Spelling,
     ) -> Any:
         """Return a local hit or MISSING, after *near_key* has missed."""
-        region = self.region
-        if type(encoding) is bytes and not spelling:
-            full = prefix + encoding
-        else:
-            full = build_key(prefix, encoding, spelling)
-        if len(full) > region.max_key_bytes or type(encoding) is Detailed:
-            near_key, full = self._shorten(full, encoding, near_key)
-            if (value := near_value(region, near_key)) is not MISSING:
-                return value
+        located = self._shorten(
+            build_key(prefix, encoding, spelling), encoding, near_key
+        )
+        return self._read_located(runtime, near_key, located)
+
+    def _read_located(
+        self, runtime: Runtime, missed: object, located: tuple[object, bytes]
+    ) -> Any:
+        region, (near_key, full) = self.region, located
+        if (
+            near_key is not missed
+            and (value := near_value(region, near_key)) is not MISSING
+        ):
+            return value
         value = read_host(region, runtime, near_key, None, monotonic(), full)
         return MISSING if value is ABSENT else value
 
@@ -239,7 +247,7 @@ class Memo:
         return tuple(map(type, bound)) in seen or len(seen) >= MAX_SEEN_TYPES
 
     def _read_local(self, runtime: Runtime | None, call: Call) -> Any:
-        if runtime is None:
+        if runtime is None or call.located is not None:  # `read_bound` has looked.
             return MISSING
         region, key, encoding = self.region, call.near_key, call.canonical
         if region.entries and (value := near_value(region, key)) is not MISSING:
@@ -249,7 +257,7 @@ class Memo:
             encoding = self.binder.encode(call.bound, call.reading)
         elif not self._has_seen(call.bound):
             return MISSING
-        elif has_object_arguments(call.bound):
+        elif call.has_objects:
             prefix = self._get_prefix(has_objects=True)
         return self._read_encoded(runtime, key, prefix, encoding, call.spelling)
 
@@ -260,7 +268,9 @@ class Memo:
         return self._build_request(runtime, self.keys.identify(args, kwargs))
 
     def _build_request(self, runtime: Runtime | None, call: Call) -> LoadRequest:
-        near_key, full = self._locate(call, is_stored=runtime is not None)
+        near_key, full = call.located or self._locate(
+            call, is_stored=runtime is not None
+        )
         name, packed = self._pack_for_owner(call)
         policy, settings = self._policy_for(call), self._settings
         timeout = resolve_load_timeout(runtime, settings.load_timeout)

@@ -120,6 +120,36 @@ fast_named(PyObject *names)
             !PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(names, 0), "name"));
 }
 
+/* (value, depth, details) -> bytes, as codec/keys.py */
+static PyObject *
+fast_encode_plain(PyObject *self, PyObject *const *arguments, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) == 3 && !names && PyLong_CheckExact(arguments[1]) &&
+        PyList_Check(arguments[2])) {
+        int overflow;
+        long depth = PyLong_AsLongAndOverflow(arguments[1], &overflow);
+        if (depth >= 0 && depth <= KEY_DEPTH) {
+            PyObject *encoded = key_argument(arguments[0], (int)depth, arguments[2]);
+            if (encoded || PyErr_Occurred())
+                return encoded;
+        }
+    }
+    return fast_otherwise(self, arguments, count, names);
+}
+
+/* (value, orders, reading) -> orders, as memoized/calls.py */
+static PyObject *
+fast_list_orders(PyObject *self, PyObject *const *arguments, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) == 3 && !names && PyList_CheckExact(arguments[1])) {
+        if (key_list_orders(arguments[0], arguments[1]))
+            return Py_NewRef(arguments[1]);
+        if (PyErr_Occurred())
+            return NULL;
+    }
+    return fast_otherwise(self, arguments, count, names);
+}
+
 /* (key) -> bytes, as codec/forms.py */
 static PyObject *
 fast_list_tags(PyObject *self, PyObject *const *arguments, size_t count, PyObject *names)

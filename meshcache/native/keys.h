@@ -1,12 +1,13 @@
 /* Keys of plain values, as codec/keys.py encodes them: None, bool, int of 64 bits,
- * float, str, bytes, and tuples and lists of those. All others are Python's to encode,
- * or to refuse by name. */
+ * float, str, bytes, and tuples, lists and dicts of those. All others are Python's to
+ * encode, or to refuse by name. */
 #ifndef MESHCACHE_KEYS_H
 #define MESHCACHE_KEYS_H
 
 #include <Python.h>
 #include <math.h>
 #include <stdint.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "xxh3.h"
@@ -35,8 +36,13 @@ enum { KEY_BYTES = 65536, KEY_DEPTH = 32, KEY_LONG = 0xFF, KEY_LONG_SIZE = 4 };
 
 enum { KEY_DIGITS = 18, KEY_ON_STACK = 512 };
 
+/* Python encodes a longer argument, whose containers may share their items without end. */
+enum { KEY_ARGUMENT_BYTES = 1 << 24 };
+
 typedef struct {
     uint8_t *start, *at, *end;
+    size_t limit;
+    PyObject *ranks; /* If set, a list that gets the order of each dict's pairs. */
     uint8_t stack[KEY_ON_STACK];
 } key_writer;
 
@@ -47,7 +53,7 @@ key_room(key_writer *writer, size_t size)
     if ((size_t)(writer->end - writer->at) >= size)
         return 1;
     size_t used = (size_t)(writer->at - writer->start);
-    if (size > 4 * KEY_BYTES || used + size > 4 * KEY_BYTES)
+    if (size > writer->limit || used + size > writer->limit)
         return 0;
     size_t room = 2 * (used + size);
     int moved = writer->start != writer->stack;
@@ -65,7 +71,8 @@ key_room(key_writer *writer, size_t size)
 static int
 key_bytes(key_writer *writer, char tag, const void *bytes, Py_ssize_t size)
 {
-    if (!key_room(writer, (size_t)size + 1))
+    /* In an argument, a digest stands for longer text. */
+    if (size >= KEY_BYTES || !key_room(writer, (size_t)size + 1))
         return 0;
     *writer->at++ = (uint8_t)tag;
     memcpy(writer->at, bytes, (size_t)size);
@@ -154,6 +161,85 @@ key_elements(key_writer *writer, char tag, PyObject *values, int depth)
     return 1;
 }
 
+#ifndef Py_GIL_DISABLED
+typedef struct {
+    const uint8_t *start;
+    size_t size;
+    Py_ssize_t number;
+} key_pair;
+
+enum { KEY_PAIRS_ON_STACK = 8 };
+
+/* The order of Python's bytes, and for equal ones that of the dict. No pair is the start
+ * of a longer one. */
+static int
+key_compare(const void *one, const void *other)
+{
+    const key_pair *a = one, *b = other;
+    int order = memcmp(a->start, b->start, a->size < b->size ? a->size : b->size);
+    return order ? order : (a->number > b->number) - (a->number < b->number);
+}
+
+static int
+key_add_ranks(PyObject *ranks, const key_pair *pairs, Py_ssize_t count)
+{
+    PyObject *numbers = PyList_New(count);
+    int done = numbers != NULL;
+    for (Py_ssize_t each = 0; done && each < count; each++) {
+        PyObject *number = PyLong_FromSsize_t(pairs[each].number);
+        PyList_SET_ITEM(numbers, each, number);
+        done = number != NULL;
+    }
+    done = done && PyList_Append(ranks, numbers) == 0;
+    Py_XDECREF(numbers);
+    return done;
+}
+
+/* Sort the COUNT pairs that make up the last SIZE bytes. */
+static int
+key_sort_pairs(key_writer *writer, key_pair *pairs, Py_ssize_t count, size_t size)
+{
+    if (!key_room(writer, size))
+        return 0;
+    uint8_t *to = writer->at - size;
+    const uint8_t *from = memcpy(writer->at, to, size);
+    for (Py_ssize_t each = 0; each < count; each++) {
+        pairs[each].start = from;
+        from += pairs[each].size;
+    }
+    qsort(pairs, (size_t)count, sizeof *pairs, key_compare);
+    for (Py_ssize_t each = 0; each < count; each++) {
+        memcpy(to, pairs[each].start, pairs[each].size);
+        to += pairs[each].size;
+    }
+    return !writer->ranks || key_add_ranks(writer->ranks, pairs, count);
+}
+
+static int
+key_dict(key_writer *writer, PyObject *dict, int depth)
+{
+    Py_ssize_t count = PyDict_GET_SIZE(dict), found = 0, next = 0;
+    /* As in Python, only its pairs count as a level. */
+    if ((count && depth >= KEY_DEPTH) || !key_bytes(writer, '{', "", 0))
+        return 0;
+    key_pair few[KEY_PAIRS_ON_STACK];
+    key_pair *pairs = count <= KEY_PAIRS_ON_STACK ? few : PyMem_New(key_pair, (size_t)count);
+    size_t begin = (size_t)(writer->at - writer->start), size = 0;
+    int done = pairs != NULL;
+    PyObject *key, *value;
+    while (done && found < count && PyDict_Next(dict, &next, &key, &value)) {
+        done = key_element(writer, key, depth + 1) && key_element(writer, value, depth + 1);
+        pairs[found].size = (size_t)(writer->at - writer->start) - begin - size;
+        pairs[found].number = found;
+        size += pairs[found++].size;
+    }
+    done = done && found == count && (count < 2 || key_sort_pairs(writer, pairs, count, size));
+    if (pairs != few)
+        PyMem_Free(pairs);
+    return done;
+}
+#endif
+
 static int
 key_value(key_writer *writer, PyObject *value, int depth)
 {
@@ -174,8 +260,33 @@ key_value(key_writer *writer, PyObject *value, int depth)
 #ifndef Py_GIL_DISABLED
     if (PyList_CheckExact(value))
         return key_elements(writer, '[', value, depth);
+    if (PyDict_CheckExact(value))
+        return key_dict(writer, value, depth);
 #endif
     return 0;
+}
+
+static void
+key_start(key_writer *writer, size_t limit, PyObject *ranks)
+{
+    writer->start = writer->at = writer->stack;
+    writer->end = writer->stack + KEY_ON_STACK;
+    writer->limit = limit;
+    writer->ranks = ranks;
+}
+
+/* Do `key_value` without a garbage collection, whose finalizers could change VALUE. */
+static int
+key_walk(key_writer *writer, PyObject *value, int depth)
+{
+#ifndef Py_GIL_DISABLED
+    if (!PyUnicode_CheckExact(value) && !PyLong_CheckExact(value) && PyGC_Disable()) {
+        int done = key_value(writer, value, depth);
+        PyGC_Enable();
+        return done;
+    }
+#endif
+    return key_value(writer, value, depth);
 }
 
 /* Write PREFIX and the key, if any, in one; 0 without an error: Python knows. `key_end` is
@@ -183,13 +294,12 @@ key_value(key_writer *writer, PyObject *value, int depth)
 static int
 key_begin(key_writer *writer, const char *prefix, Py_ssize_t size, PyObject *key)
 {
-    writer->start = writer->at = writer->stack;
-    writer->end = writer->stack + KEY_ON_STACK;
+    key_start(writer, 4 * KEY_BYTES, NULL);
     if (!key_room(writer, (size_t)size))
         return 0;
     memcpy(writer->at, prefix, (size_t)size);
     writer->at += size;
-    if (!key || (key_value(writer, key, 0) && writer->at - writer->start - size <= KEY_BYTES))
+    if (!key || (key_walk(writer, key, 0) && writer->at - writer->start - size <= KEY_BYTES))
         return 1;
     PyErr_Clear();
     return 0;
@@ -218,6 +328,74 @@ key_full(const char *prefix, Py_ssize_t size, PyObject *key)
     if (!full)
         PyErr_Clear();
     return full;
+}
+
+/* A part of an argument, of any size, as `_encode_plain` in codec/keys.py; NULL without an
+ * error: Python knows. */
+static PyObject *
+key_argument(PyObject *value, int depth, PyObject *ranks)
+{
+    Py_ssize_t before = PyList_GET_SIZE(ranks);
+    key_writer writer;
+    key_start(&writer, KEY_ARGUMENT_BYTES, ranks);
+    PyObject *encoded = key_walk(&writer, value, depth) ? key_written(&writer) : NULL;
+    key_end(&writer);
+    if (!encoded) {
+        PyErr_Clear();
+        PyList_SetSlice(ranks, before, PY_SSIZE_T_MAX, NULL);
+    }
+    return encoded;
+}
+
+#ifndef Py_GIL_DISABLED
+/* Append the keys of each dict in VALUE that has several, as a tuple's encoding. */
+static int
+key_add_orders(PyObject *value, PyObject *orders, int depth)
+{
+    if (PyUnicode_CheckExact(value) || PyFloat_CheckExact(value) || value == Py_None ||
+        PyLong_CheckExact(value) || PyBool_Check(value) || PyBytes_CheckExact(value))
+        return 1;
+    int done = depth <= KEY_DEPTH;
+    if (PyList_CheckExact(value) || PyTuple_CheckExact(value)) {
+        for (Py_ssize_t each = 0; done && each < PySequence_Fast_GET_SIZE(value); each++)
+            done = key_add_orders(PySequence_Fast_GET_ITEM(value, each), orders, depth + 1);
+        return done;
+    }
+    if (!done || !PyDict_CheckExact(value))
+        return 0;
+    PyObject *key, *item;
+    if (PyDict_GET_SIZE(value) > 1) {
+        key_writer writer;
+        key_start(&writer, KEY_BYTES, NULL);
+        done = key_bytes(&writer, '(', "", 0);
+        for (Py_ssize_t next = 0; done && PyDict_Next(value, &next, &key, NULL);)
+            done = key_element(&writer, key, 1);
+        PyObject *order = done ? key_written(&writer) : NULL;
+        key_end(&writer);
+        done = order && PyList_Append(orders, order) == 0;
+        Py_XDECREF(order);
+    }
+    for (Py_ssize_t next = 0; done && PyDict_Next(value, &next, NULL, &item);)
+        done = key_add_orders(item, orders, depth + 1);
+    return done;
+}
+#endif
+
+/* Do `list_dict_orders` of memoized/calls.py; 0 without an error: Python knows. */
+static int
+key_list_orders(PyObject *value, PyObject *orders)
+{
+#ifndef Py_GIL_DISABLED
+    Py_ssize_t before = PyList_GET_SIZE(orders);
+    int collects = PyGC_Disable(), done = key_add_orders(value, orders, 0);
+    if (collects)
+        PyGC_Enable();
+    if (done)
+        return 1;
+    PyErr_Clear();
+    PyList_SetSlice(orders, before, PY_SSIZE_T_MAX, NULL);
+#endif
+    return 0;
 }
 
 /* Set FOUND for the tag of each part of a key; 0 if it is malformed or nests too deeply. */

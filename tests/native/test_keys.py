@@ -275,7 +275,7 @@ def test_every_key_type_is_encoded_as_in_python(agree, key):
 def test_an_unsupported_type_at_any_depth_falls_back_to_python(agree):
     for key in [
         *(
-            {"a": 1},
+            {"a": {1}},
             {1},
             frozenset(),
             1j,
