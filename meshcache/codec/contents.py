@@ -73,7 +73,11 @@ _KNOWN_ATTRIBUTES: Final = {
 }
 """Where the instances of these base classes keep their data, and their caches."""
 _LOCKS_AND_LOGGERS: Final = frozenset(
-    {"_thread:lock", "_thread:RLock", "asyncio.locks:Lock", "logging:Logger"}
+    {
+        *("_thread:lock", "_thread:RLock", "logging:Logger", "logging:LoggerAdapter"),
+        *("threading:Condition", "threading:Semaphore", "asyncio.locks:Lock"),
+        *("asyncio.locks:Condition", "asyncio.locks:Semaphore"),
+    }
 )
 
 _ROWS_AT_ONCE: Final = 65_536
@@ -129,6 +133,12 @@ def find_attribute_reader(cls: type[Any]) -> StateReader | None:
     names = " ".join(_KNOWN_ATTRIBUTES.get(base, "") for base in bases).split()
     if cls.__module__.startswith(("pandas", "polars")):
         names += "_cache", *getattr(cls, "_accessors", ())
+        names += (  # pandas 2 keeps an accessor such as `plot` in the instance.
+            name
+            for base in cls.__mro__
+            for name, member in vars(base).items()
+            if type(member).__name__ == "CachedAccessor"
+        )
     if "_levels" in names:  # The data of a `MultiIndex` has `names`, but not `name`.
         names.remove("_name")
     known = list_allowed_attributes(cls, names)
@@ -153,11 +163,18 @@ def _make_extra_reader(cls: Any, fields: frozenset[str]) -> StateReader | None:
         return {
             name: item
             for name, item in read_state(value).items()
-            if name not in fields
-            and get_class_name(type(item)) not in _LOCKS_AND_LOGGERS
+            if name not in fields and not _is_tool(item, value)
         }
 
     return read_extra
+
+
+def _is_tool(item: Any, owner: object) -> bool:
+    """Return whether *item* is a lock, a logger, or a cache of its owner's method."""
+    cls = type(item)
+    if get_class_name(cls) == "functools:_lru_cache_wrapper":
+        return getattr(item.__wrapped__, "__self__", None) is owner
+    return not _LOCKS_AND_LOGGERS.isdisjoint(map(get_class_name, cls.__mro__))
 
 
 def _read_array_attributes(value: Any) -> dict[str, Any]:

@@ -6,10 +6,12 @@ The changes come from inspecting each object, and not from meshcache's own lists
 from __future__ import annotations
 
 import array
+import asyncio
 import collections
 import dataclasses
 import ipaddress
 import itertools
+import logging
 import re
 import threading
 import types
@@ -18,6 +20,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
+from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import Generic, NamedTuple, TypeVar
 from uuid import UUID
@@ -242,6 +245,24 @@ def test_the_parameters_of_a_generic_instance_count(cache, cls):
         return made
 
     check_separate(cache, lambda value: vars(value).get("__orig_class__"), make)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        *(threading.RLock, threading.Condition, threading.BoundedSemaphore),
+        *(asyncio.Lock, asyncio.Semaphore, logging.getLogger),
+        lambda: logging.LoggerAdapter(logging.getLogger("shop")),
+    ],
+)
+def test_a_frozen_dataclass_may_have_locks_loggers_and_its_own_caches(cache, make):
+    key_for, value = memoize(cache, lambda value: 1).key_for, Frozen()
+    vars(value).update(tool=make(), cached=lru_cache(value.__repr__))
+    assert key_for(Frozen()) == key_for(value)
+
+    vars(value).update(cached=lru_cache(Frozen(2).__repr__))
+    with pytest.raises(KeyRefused, match=r"\.cached"):
+        key_for(value)
 
 
 def test_groups_with_equal_rows_have_their_own_results(cache):
