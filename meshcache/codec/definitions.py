@@ -75,6 +75,7 @@ _DATA_PACKAGES: Final = sys.stdlib_module_names | {
 }
 """The packages whose objects give their state to `pickle` without side effects."""
 _CLASS_STATEMENT: Final = re.compile(r"^[ \t]*class[ \t]+(\w+)", re.MULTILINE)
+_ASSIGNMENT: Final = re.compile(r"^(\w+)(?::[^=\n]*)? *= ", re.MULTILINE)
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+>")
 
 _first_classes: Final[dict[str, type[Any]]] = {}
@@ -237,8 +238,8 @@ class _DataReader(_Reader):
         if not is_python_class(cls) or cls in self._classes:
             return [name]
         self._classes.add(cls)
-        is_root, is_schema = cls is self._cls, _is_schema(cls)
-        if (is_root or is_schema) and not _has_statement(cls):
+        is_root = cls is self._cls
+        if (is_root or is_schema(cls)) and not _has_statement(cls):
             self.is_written = False
         elif is_library_class(cls) and not is_root:
             return [name]
@@ -258,12 +259,12 @@ def _is_data(cls: type[Any]) -> bool:
     """Return whether reading all state of an instance is safe and repeatable."""
     return (
         str(cls.__module__).partition(".")[0] in _DATA_PACKAGES
-        or _is_schema(cls)
+        or is_schema(cls)
         or any(base.__name__ == "FieldInfo" for base in cls.__mro__)
     )
 
 
-def _is_schema(cls: type[Any]) -> bool:
+def is_schema(cls: type[Any]) -> bool:
     """Return whether *cls* is an enum, a record, a named tuple or a `TypedDict`."""
     is_typed = "_fields" in vars(cls) or "__required_keys__" in vars(cls)
     return is_typed or issubclass(cls, Enum) or list_record_fields(cls) is not None
@@ -279,17 +280,30 @@ def _is_in_file(function: FunctionType) -> bool:
 def _has_statement(cls: Any) -> bool:
     """Return whether a `class` statement in its module's file has made *cls*."""
     module = str(cls.__module__)
-    is_standard = module.partition(".")[0] in sys.stdlib_module_names
-    if is_standard or (is_library_class(cls) and not _is_schema(cls)):
-        return is_resolvable(cls)
+    if module.partition(".")[0] in sys.stdlib_module_names:
+        # A class from `make_dataclass` or a metaclass may name one of these.
+        return module not in {"abc", "enum", "types"} or is_resolvable(cls)
+    if "[" in cls.__name__:  # The origin of a generic model is its base.
+        return "__pydantic_generic_metadata__" in vars(cls)
     file = str(getattr(sys.modules.get(module), "__dict__", {}).get("__file__") or "<")
     if file[0] == "<" or "<locals>" in cls.__qualname__:
         return False
     if file.endswith(".py"):
         with suppress(OSError):
-            source = Path(file).read_text("utf-8", "replace")
-            return cls.__name__.partition("[")[0] in _CLASS_STATEMENT.findall(source)
-    return not _is_schema(cls)  # Without a source, this is the likelier answer.
+            stated, assigned = _list_globals(file, Path(file).stat().st_mtime_ns)
+            # A library may give its classes the name of the package that exports them.
+            is_exported = is_library_class(cls) and is_resolvable(cls)
+            return cls.__name__ in stated or (
+                is_exported and cls.__name__ not in assigned
+            )
+    return not is_schema(cls)  # Without a source, this is the likelier answer.
+
+
+@lru_cache(maxsize=256)
+def _list_globals(file: str, _modified: int) -> tuple[set[str], set[str]]:
+    """Return the names of a file's `class` statements, and those that it assigns."""
+    source = Path(file).read_text("utf-8", "replace")
+    return {*_CLASS_STATEMENT.findall(source)}, {*_ASSIGNMENT.findall(source)}
 
 
 def _list_function_parts(function: FunctionType) -> list[Any]:

@@ -23,9 +23,10 @@ place at three levels, and a form uses the coarsest at which its parts agree:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
+from itertools import islice
 from struct import unpack
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -50,8 +51,14 @@ from meshcache.codec.keys import (
 
 _Places: TypeAlias = tuple[str, str, str]
 
+MAX_EQUAL_FORMS: Final = 32
+MAX_PLACES: Final = 100
+"""Calls that need further or larger forms are invalidated only as they are written."""
+
 _ROOT: Final[_Places] = "=0", "=1", "=2"
 _AS_IS: Final[Style] = "plain", b""
+_MIXED: Final[Style] = "mixed", b""
+"""Marks a place whose parts have their styles at the next level."""
 _FLOAT: Final[Style] = "float", b""
 _DECIMAL: Final[Style] = "decimal", b""
 _DICTS: Final = frozenset(
@@ -88,6 +95,28 @@ def find_equal_form(plain: bytes) -> Form:
     return frozenset(_summarize(parts, 0))
 
 
+def is_equal_form(form: Form) -> bool:
+    """Return whether *form* comes from `find_equal_form`."""
+    return any(place[:1] == "=" for place, _ in islice(form, 1))
+
+
+def extend_equal_forms(known: Iterable[Form], form: Form) -> Form:
+    """Return the form to record for *form*; nothing if none is needed or has room.
+
+    Forms that agree wherever both have a place are merged, so that optional fields
+    need a form for each field, and not for each combination.
+    """
+    recorded, merged, styles = [*filter(is_equal_form, known)], form, dict(form)
+    for other in recorded:
+        if form <= other:
+            return PLAIN_FORM
+        agrees = all(styles.get(place, style) == style for place, style in other)
+        if agrees and len(merged) < len(form | other) <= MAX_PLACES:
+            merged = form | other
+    has_room = len(recorded) < MAX_EQUAL_FORMS and len(merged) <= MAX_PLACES
+    return merged if has_room else PLAIN_FORM
+
+
 def make_common(plain: bytes) -> bytes:
     """Return the common key of a plain key."""
     if plain[:1] != b"f" and not _may_have_styles(plain):
@@ -100,12 +129,13 @@ def make_common(plain: bytes) -> bytes:
 
 def apply_equal(common: bytes, form: Form) -> bytes:
     """Return the plain key that has this common key and this form."""
-    styles = {place: style for place, style in form if place[:1] == "="}
+    styles = dict(form)
+    styled = [place for place, style in form if style != _AS_IS]
 
     def write(key: bytes, places: _Places) -> bytes:
         kind, in_list = _get_kind(key), f"{places[2].rpartition('.')[0]}.*"
         found = (styles.get(at + kind) for at in (places[2], in_list, *places[1::-1]))
-        if key[0] in CONTAINERS and any(has_place_in(key, at, styles) for at in places):
+        if key[0] in CONTAINERS and any(has_place_in(key, at, styled) for at in places):
             key = join_parts(key, [write(*each) for each in _list_parts(key, places)])
         return _write_style(key, *next(filter(None, found), _AS_IS))
 
@@ -147,8 +177,9 @@ def _summarize(parts: list[_Part], level: int) -> Iterator[tuple[str, Style]]:
     for place, group in groups.items():
         certain = [each for each in group if not (level and each.is_hint)] or group
         if len({each.style for each in certain}) > 1 and level < len(_ROOT) - 1:
+            yield place, _MIXED
             yield from _summarize(certain, level + 1)
-        elif certain[0].style != _AS_IS:
+        else:
             yield place, certain[0].style
 
 

@@ -43,6 +43,7 @@ changing it would make a running cluster's entries unreachable.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import tzinfo
 from enum import Enum
 from functools import lru_cache, partial
@@ -71,7 +72,12 @@ from meshcache.codec.converters import (
     make_record_converter,
     make_subclass_converter,
 )
-from meshcache.codec.definitions import digest_alias, distinguish_class, read_definition
+from meshcache.codec.definitions import (
+    digest_alias,
+    distinguish_class,
+    is_schema,
+    read_definition,
+)
 from meshcache.codec.diagnostics import format_class, format_error, format_value
 from meshcache.codec.drivers import find_driver_converter, is_bytea
 from meshcache.codec.field_types import format_secret_registration
@@ -189,6 +195,16 @@ def encode_argument(
 def encode_in_call(value: object, reading: Reading | None) -> bytes | Detailed:
     """Do `encode_argument` for the call that has this *reading*."""
     return encode_if_compiled(value) or encode_argument(value, reading=reading)
+
+
+def has_same_objects(reading: Reading) -> bool:
+    """Return whether no `__cache_key__` of a call names another object by now."""
+    for value, token in reading.list_changed():
+        with suppress(Exception):  # A row has no key once its session has closed.
+            now = encode_argument(Reading().read_token(value))
+            if now != encode_in_call(token, reading):
+                return False
+    return True
 
 
 def strip_details(encoding: bytes | Detailed) -> bytes:
@@ -463,6 +479,8 @@ def _encode_class(cls: Any, _depth: int, details: _Collected) -> bytes:
     if details is None or not is_python_class(cls):
         return key
     digest, is_written = read_definition(cls)
+    if is_written and not is_schema(cls):
+        return key  # Its attributes may be state, and the release covers its code.
     details.append(digest)
     details.are_needed = True
     if details.is_in_digest or (is_written and not distinguish_class(cls, name)):

@@ -2,22 +2,28 @@
 
 A `__cache_key__` is the application's code, and calling it can have effects: after a
 commit, an ORM loads the row again and begins a transaction. So a call asks each object
-once, and every later step of that call uses the remembered answer.
+once, and every later step of that call uses the remembered answer. It asks again only
+if the object's attributes show that it has changed, but not that it has expired.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from types import FunctionType, MemberDescriptorType
-from typing import Any, Final, final
+from copy import copy
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, Final, TypeAlias, final
 
 from meshcache.model import MISSING
 
-MAX_DEPTH: Final = 3
-"""How far the attributes of an object are watched, as in `self.shop.city.name`."""
+MAX_WATCHED: Final = 24
+"""How many parts of an object are watched, for a key such as `self.shop.city`."""
+MAX_ITEMS: Final = 100
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+_CONTAINERS: Final = frozenset({dict, list, set})
+
+_State: TypeAlias = dict[object, object]
 
 
 @final
@@ -31,7 +37,7 @@ class Reading(dict[int, tuple[object, object]]):
     """
 
     has_content = is_plain = False
-    _watched: list[tuple[object, str, object]] | None = None
+    _watched: list[tuple[object, object, list[tuple[object, _State]]]] | None = None
 
     def add(self, value: object, token: object) -> Reading:
         """Remember the result of a `__cache_key__`, unless that is MISSING."""
@@ -52,58 +58,68 @@ class Reading(dict[int, tuple[object, object]]):
         return self[id(value)][1]
 
     def close(self) -> None:
-        """Ask no further object, and note the attributes that the keys came from."""
+        """Ask no further object, and note the attributes of those that were asked."""
         if self._watched is None:
             self._watched = [
-                each
-                for value, _ in self.values()
-                for each in _list_scalars(value, _list_key_names(type(value)), 1)
+                (
+                    value,
+                    copy(token) if type(token) in _CONTAINERS else token,
+                    _read_parts(value),
+                )
+                for value, token in self.values()
             ]
 
-    def has_same_objects(self) -> bool:
-        """Return whether no attribute that a `__cache_key__` names has another value.
+    def list_changed(self) -> Iterator[tuple[object, object]]:
+        """Yield each object that has changed since `close`, with its earlier token.
 
-        An attribute that is gone, as that of an expired row is, has not changed.
+        One that has lost an attribute, as an expired row has, must not be asked again.
         """
-        for holder, name, before in self._watched or ():
-            now = _read_stored(holder, name)
+        for value, token, parts in self._watched or ():
+            has_changed = has_expired = False
+            for part, before in parts:
+                now = _read_state(part)
+                has_changed |= len(now) != len(before) or any(
+                    now.get(name, MISSING) is not item for name, item in before.items()
+                )
+                if type(part) not in _CONTAINERS:
+                    has_expired |= not before.keys() <= now.keys()
+            if has_changed and not has_expired:
+                yield value, token
+
+
+def _read_parts(value: object) -> list[tuple[object, _State]]:
+    """Return an object and its nearest parts, each with its state."""
+    parts, seen = [(value, _read_state(value))], {id(value)}
+    for _, state in parts:
+        for item in state.values():
             if (
-                now is not MISSING
-                and now is not before
-                and (type(now) is not type(before) or now != before)
+                len(parts) < MAX_WATCHED
+                and type(item) not in _SCALARS
+                and id(item) not in seen
             ):
-                return False
-        return True
+                seen.add(id(item))
+                if not issubclass(type(item), type | ModuleType | FunctionType):
+                    parts.append((item, _read_state(item)))
+    return parts
 
 
-def _list_key_names(cls: type[Any]) -> tuple[str, ...]:
-    """Return the names that the code of a class's `__cache_key__` mentions."""
-    method = _find_declared(cls, "__cache_key__")
-    function = method.fget if type(method) is property else method
-    names = function.__code__.co_names if type(function) is FunctionType else ()
-    return "__cache_key__", *names
-
-
-def _list_scalars(
-    holder: object, names: tuple[str, ...], depth: int
-) -> Iterator[tuple[object, str, object]]:
-    for name in names:
-        if type(value := _read_stored(holder, name)) in _SCALARS:
-            yield holder, name, value
-        elif value is not MISSING and depth < MAX_DEPTH:
-            yield from _list_scalars(value, names, depth + 1)
-
-
-def _read_stored(holder: object, name: str) -> object:
-    """Return an attribute or MISSING, without running a property or `__getattr__`."""
-    declared = _find_declared(type(holder), name)
+def _read_state(value: Any) -> _State:
+    """Return attributes or items, without running a property or `__getattr__`."""
+    cls = type(value)
+    if cls in _CONTAINERS:
+        items = [*value] if len(value) <= MAX_ITEMS else []
+        return dict(
+            enumerate([*items, *value.values()] if items and cls is dict else items)
+        )
+    state: _State = {}
+    is_proxy = False
+    for base in cls.__mro__:
+        members = vars(base)
+        is_proxy |= type(members.get("__dict__")) is property
+        for name, member in members.items() if "__slots__" in members else ():
+            if type(member) is MemberDescriptorType:
+                with suppress(AttributeError):
+                    state[name] = member.__get__(value)
     with suppress(AttributeError):
-        if type(declared) is MemberDescriptorType:
-            return declared.__get__(holder)
-        if type(_find_declared(type(holder), "__dict__")) is not property:
-            return object.__getattribute__(holder, "__dict__").get(name, MISSING)
-    return MISSING
-
-
-def _find_declared(cls: type[Any], name: str) -> Any:
-    return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+        state.update({} if is_proxy else object.__getattribute__(value, "__dict__"))
+    return state

@@ -29,13 +29,15 @@ from weakref import WeakSet
 from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
-from meshcache.codec.forms import Form, TooManyKeys
+from meshcache.codec.equality import MAX_EQUAL_FORMS, extend_equal_forms, is_equal_form
+from meshcache.codec.forms import PLAIN_FORM, Form, TooManyKeys
+from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import VARIANT_BYTES, strip_variant
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
 from meshcache.memoized.arguments import Binder, Signature
-from meshcache.memoized.usage import Usage, decode_usage, find_form, get_place
+from meshcache.memoized.usage import Usage, decode_usage, find_forms, get_place
 from meshcache.operations.invalidations import clear
 from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.region import Region, list_stored_keys, open_internal_region
@@ -129,7 +131,12 @@ class Aliases:
         if runtime is None:
             return steps
         memory, place = self._recall(runtime), get_place(self._signature)
-        forms = {form for key in keys if (form := find_form(key, place))}
+        forms = set[Form]()
+        for form, equal in {find_forms(key, place) for key in keys}:
+            forms.add(form)
+            if equal and equal not in memory.known.forms:
+                forms.add(extend_equal_forms(memory.known.forms | forms, equal))
+        forms.discard(PLAIN_FORM)
         if has_further:
             forms.add(FURTHER_ARGUMENTS)
         is_registered = memory.is_registered or self._signature is None
@@ -221,6 +228,12 @@ class Aliases:
             self._warn_of_clearing()
             yield from clear(region, runtime)
             return True
+        if sum(map(is_equal_form, known.forms)) >= MAX_EQUAL_FORMS:
+            log_notice(
+                f"the arguments of {region.label} mix ints, floats and bools, or leave "
+                "out fields of frozen models, in too many ways to record; pass "
+                "invalidate the same types and fields as the call had"
+            )
         if aliases:
             yield from delete_many(region, runtime, aliases)
         if memory.stored is None:
@@ -259,7 +272,7 @@ class Aliases:
             self._has_warned = True
             _log.warning(
                 "invalidating a call of %s removes all of its results, because its "
-                "numbers, enums, time zones, frozen models or classes are written in "
+                "enums, decimals, time zones, numpy scalars or classes are written in "
                 "more ways than this process can list; convert them with key= and "
                 "raise version=",
                 self._region.name,

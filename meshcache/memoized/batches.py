@@ -40,6 +40,7 @@ from meshcache.codec.keys import (
     encode_argument,
     encode_if_compiled,
     encode_in_call,
+    has_same_objects,
     join_elements,
     strip_details,
 )
@@ -60,7 +61,7 @@ from meshcache.memoized.identity.dependencies import VERSION_ATTRIBUTE
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.misses import MissWatch
 from meshcache.memoized.names import loader_name, should_unwrap
-from meshcache.memoized.usage import find_form
+from meshcache.memoized.usage import find_forms
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.loads.batch import Batch, load_many
 from meshcache.operations.loads.single import has_chosen_timeout, resolve_load_timeout
@@ -190,8 +191,8 @@ class _Call:
             if self._reading is not None:
                 self._reading.close()
         if self._further and runtime is not None:
-            arguments = ("", None), *self._further.items()  # The first is for the keys.
-            self._function._misses.add(region, arguments, self._reading)
+            arguments = self._further.items()
+            self._function._misses.add(region, arguments)
         return runtime, load_many(region, runtime, self._make_batch(runtime))
 
     def delete(self) -> tuple[Runtime | None, Steps[int]]:
@@ -206,7 +207,7 @@ class _Call:
 
     def matches(self, keys: Sequence[Any]) -> bool:
         reading = self._reading
-        if reading and not reading.has_same_objects():
+        if reading and not has_same_objects(reading):
             return False
         try:
             if self._further and self._encoded != _encode_in_order(
@@ -277,7 +278,7 @@ class _Call:
         styled = [key for key in keys if type(key) not in PLAIN_TYPES]
         if self._further:  # They may be long, so one key of each form stands for all.
             own = (strip_details(encode_in_call(key, self._reading)) for key in styled)
-            kinds = (find_form(each, "") for each in own)
+            kinds = (find_forms(each, "") for each in own)
             plain = (key for key in keys if type(key) in PLAIN_TYPES)
             styled = [
                 *dict(zip(kinds, styled, strict=True)).values(),

@@ -40,6 +40,7 @@ from meshcache.codec.keys import (
     encode_argument,
     encode_in_call,
     encode_key,
+    has_same_objects,
     strip_details,
 )
 from meshcache.codec.readings import Reading
@@ -291,7 +292,7 @@ class CallKeys:
             return False
         before = [each for each in call.spelling if type(each) is bytes]
         is_in_order = orders == before[len(before) - len(orders) :]
-        return is_in_order and reading.has_same_objects()
+        return is_in_order and has_same_objects(reading)
 
 
 def _spell_dicts(value: object, canonical: object, reading: Reading) -> Spelling:

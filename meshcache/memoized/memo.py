@@ -10,7 +10,7 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.keys import Detailed, decode_key, encode_key
+from meshcache.codec.keys import Detailed, decode_key, encode_key, has_same_objects
 from meshcache.codec.readings import Reading
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
@@ -29,7 +29,7 @@ from meshcache.memoized.calls import (
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.misses import MissWatch
 from meshcache.memoized.names import get_call_target
-from meshcache.memoized.suspensions import SuspensionWatch
+from meshcache.memoized.suspensions import SuspensionWatch, is_cheap_to_watch
 from meshcache.model import MISSING
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.freshness import StorePolicy
@@ -226,7 +226,7 @@ class Memo:
         steps = load(self.region, runtime, self._build_request(runtime, call))
         if runtime is not None and self._settings.key is None:
             arguments = zip(self.binder.kept, call.bound, strict=False)
-            self._misses.add(self.region, arguments, call.reading)
+            self._misses.add(self.region, arguments)
         return self._register_before(runtime, call, steps)
 
     def _register_before(
@@ -309,16 +309,16 @@ class Memo:
             has_key_function and not mutable
         )
         request.snapshot = partial(self._snapshot, call)
-        request.fits_key = has_same_objects = call.reading.has_same_objects
+        request.fits_key = are_same = partial(has_same_objects, call.reading)
         if call.has_mutable_objects:
             request.fits_key = is_unchanged
         elif mutable and self.is_async:
+            if has_key_function:  # The rest may be too costly to watch.
+                mutable = [*filter(is_cheap_to_watch, mutable)]
             watch = SuspensionWatch(mutable)
             function = watch.wrap(self.function)
             request.loader = partial(function, *call.args, **call.kwargs)
-            request.fits_key = lambda: (
-                has_same_objects() if watch.is_undisturbed else matches()
-            )
+            request.fits_key = lambda: are_same() if watch.is_undisturbed else matches()
 
     def _snapshot(self, call: Call, request: LoadRequest) -> LoadRequest:
         args, kwargs = self.keys.copy_arguments(call)

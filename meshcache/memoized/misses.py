@@ -1,21 +1,20 @@
 """Say why a function never hits, if a part of its arguments differs in every call.
 
-Distinct ids or texts are what a cold cache gets, so a whole argument is named only if
-it is of a type that clocks and generators make, and the call has other arguments too.
+Distinct ids and texts are what any cold cache gets. So only the values that a caller
+need not have chosen are compared: those of default factories, private attributes, and
+ints with a default, which may be counters.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from datetime import datetime
 from itertools import islice
 from typing import Any, Final, final
-from uuid import UUID
 
 from meshcache.codec.contents import find_state_reader
-from meshcache.codec.keys import encode_in_call
-from meshcache.codec.readings import Reading
+from meshcache.codec.keys import encode_key
+from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 from meshcache.errors import MeshCacheError
 from meshcache.logs import Logger
 from meshcache.operations.region import Region
@@ -35,13 +34,12 @@ class MissWatch:
 
     def __init__(self) -> None:
         self._misses = 0
-        self._samples: list[dict[str, int]] = []
+        self._samples: list[dict[str, bytes]] = []
 
     def add(
         self,
         region: Region,
         named: Iterable[tuple[str, object]],
-        reading: Reading | None,
     ) -> None:
         """Count a call that may have to load. Threads may lose a count."""
         self._misses += 1
@@ -50,15 +48,11 @@ class MissWatch:
         counts = region.counters.as_dict()
         if any(counts[name] for name in ("near", "host", "peer", "unstored")):
             return
-        arguments, sample = dict(named), dict[str, int]()
-        for name, argument in arguments.items():
+        sample: dict[str, bytes] = {}
+        for name, argument in named:
             for path, part in islice(_list_parts(name, argument, 0), MAX_PARTS):
-                is_suspect = len(arguments) > 1 and isinstance(
-                    part, float | datetime | UUID | type
-                )
-                if path != name or is_suspect or id(part) in (reading or ()):
-                    with suppress(MeshCacheError, LookupError):  # It is not in the key.
-                        sample[path] = hash(encode_in_call(part, reading))
+                with suppress(MeshCacheError):  # It is long.
+                    sample[path] = encode_key(part)
         self._samples.append(sample)
         if len(self._samples) == SAMPLES:
             self._report(region.label)
@@ -78,20 +72,32 @@ class MissWatch:
 
 
 def _list_parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, object]]:
-    """Yield the fields of the records in an argument, or else the argument itself."""
+    """Yield the generated values of the records in an argument, with their paths."""
     cls: Any = type(value)
-    items: Iterable[tuple[str, object]] = ()
-    if depth < MAX_DEPTH and not hasattr(cls, "__cache_key__"):
-        if read_state := find_state_reader(cls):
-            items = [(f".{name}", item) for name, item in read_state(value).items()]
-        elif cls is dict:  # Other keys than identifiers may be private data.
-            names = (key for key in value if type(key) is str and key.isidentifier())
-            items = [(f"[{key!r}]", value[key]) for key in islice(names, MAX_PARTS)]
-        elif (
-            cls in {list, tuple} and value and type(value[-1]) not in {int, float, str}
-        ):
-            items = [("[-1]", value[-1])]
-    if not items:
-        yield path, value
-    for step, item in items:
-        yield from _list_parts(path + step, item, depth + 1)
+    if depth > MAX_DEPTH or hasattr(cls, "__cache_key__"):
+        return
+    if cls in {list, tuple} and value:
+        yield from _list_parts(f"{path}[-1]", value[-1], depth + 1)
+    elif read_state := find_state_reader(cls):
+        state = read_state(value)
+        for name, item in (state | (state.get("__pydantic_private__") or {})).items():
+            if type(item) not in NATIVE_TYPES - CONTAINER_TYPES:
+                yield from _list_parts(f"{path}.{name}", item, depth + 1)
+            elif _may_be_generated(cls, name, item):
+                yield f"{path}.{name}", item
+
+
+def _may_be_generated(cls: Any, name: str, value: object) -> bool:
+    fields = (
+        getattr(cls, "__pydantic_fields__", None)
+        or getattr(cls, "__dataclass_fields__", None)
+        or {field.name: field for field in getattr(cls, "__attrs_attrs__", ())}
+    )
+    if name not in fields or name.startswith("_"):
+        return bool(fields)
+    default = fields[name].default
+    factory = getattr(
+        fields[name], "default_factory", getattr(default, "factory", None)
+    )
+    is_derived = getattr(fields[name], "init", None) is False
+    return callable(factory) or is_derived or type(default) is type(value) is int

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from functools import partial, wraps
+from marshal import dumps
 from operator import is_
 from types import CoroutineType, coroutine
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, cast, final
 
 from meshcache.memoized.calls import list_parts
 from meshcache.operations.steps import require_asyncio
@@ -19,8 +20,27 @@ from meshcache.operations.steps import require_asyncio
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-MAX_COMPARED: Final = 2_000_000
+MAX_COMPARED: Final = 200_000
 """After comparing so many items, the rest of a call counts as one suspension."""
+BYTES_PER_ITEM: Final = 256
+"""Plain data is compared as bytes, of which so many cost as much as one item."""
+MAX_CHEAP_ITEMS: Final = 256
+
+
+def is_cheap_to_watch(argument: object) -> bool:
+    """Return whether an argument has up to 64 KiB of plain data, or few objects."""
+    return _count_items(_take_snapshot([argument])) <= MAX_CHEAP_ITEMS
+
+
+def _take_snapshot(arguments: list[object]) -> bytes | list[object]:
+    try:
+        return dumps(cast("Any", arguments), 2)  # Later formats depend on references.
+    except ValueError:  # They contain objects.
+        return list_parts(arguments)
+
+
+def _count_items(snapshot: bytes | list[object]) -> int:
+    return 1 + len(snapshot) // (BYTES_PER_ITEM if type(snapshot) is bytes else 1)
 
 
 @final
@@ -30,7 +50,7 @@ class SuspensionWatch:
     def __init__(self, arguments: list[object]) -> None:
         self.is_undisturbed = True
         self._arguments = arguments
-        self._parts: list[object] | None = None
+        self._parts: bytes | list[object] | None = None
         self._compared = 0
 
     def wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -74,16 +94,17 @@ class SuspensionWatch:
         finally:
             if loop.get_task_factory() is own:
                 loop.set_task_factory(factory)
-            self._parts = list_parts(self._arguments)
+            self._parts = _take_snapshot(self._arguments)
 
     def _compare(self) -> None:
         before, self._parts = self._parts, None
         if before is not None:
-            now = list_parts(self._arguments)
-            self._compared += len(now)
-            self.is_undisturbed &= len(now) == len(before) and all(
-                map(is_, now, before)
-            )
+            now = _take_snapshot(self._arguments)
+            self._compared += _count_items(now)
+            if type(now) is bytes or len(now) != len(before):
+                self.is_undisturbed &= type(before) is bytes and now == before
+            else:
+                self.is_undisturbed &= all(map(is_, now, before))
 
     def _start_task(
         self, factory: Any, loop: AbstractEventLoop, child: Any, **options: Any
@@ -94,10 +115,10 @@ class SuspensionWatch:
         async def watched() -> Any:
             return await self._run(child.__await__())
 
-        started = child
+        started: Any = child
         if type(child) is CoroutineType:
-            started = watched()
-            started.__qualname__ = child.__qualname__
+            started = cast("Any", watched())
+            started.__name__, started.__qualname__ = child.__name__, child.__qualname__
         if factory is None:
             task = Task(started, loop=loop, **options)
         else:

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from meshcache.codec.equality import apply_equal, find_equal_form, make_common
+from meshcache.codec.equality import (
+    apply_equal,
+    find_equal_form,
+    is_equal_form,
+    make_common,
+)
 from meshcache.codec.forms import (
     ARGUMENTS,
     MAX_BYTES,
     MAX_KEYS,
+    PLAIN_FORM,
     Form,
     TooManyKeys,
     apply_form,
@@ -74,15 +81,27 @@ class Usage(NamedTuple):
         for other in self.signatures:
             if signature is not None and other != signature:
                 keys.update(_rebind(key, signature, other))
-        for plain in {split_key(each, place)[0] for each in keys}:
-            common = make_common(plain)
-            keys.update((plain, common))
-            for form in self.forms:
-                # The form of an earlier release says nothing about equal arguments.
-                for equal in {plain, apply_equal(common, form)}:
-                    keys |= apply_form(equal, form, place)
-                if len(keys) > MAX_KEYS or (len(keys) - 1) * len(key) > MAX_BYTES:
+        plains = {split_key(each, place)[0] for each in keys}
+        forms = [form for form in self.forms if not is_equal_form(form)]
+        for plain in plains:
+            keys.add(plain)
+            for form in forms:
+                keys |= apply_form(plain, form, place)
+                if _are_too_many(keys, key):
                     raise TooManyKeys
+        return self._add_equal_keys(keys, plains, forms, place)
+
+    def _add_equal_keys(
+        self, keys: set[bytes], plains: set[bytes], forms: list[Form], place: str
+    ) -> set[bytes]:
+        """Add the keys of equal arguments of other types, as far as there is room."""
+        for common in map(make_common, plains):
+            equal = (apply_equal(common, f) for f in filter(is_equal_form, self.forms))
+            for plain in {common, *equal} - plains:
+                for form in (PLAIN_FORM, *forms):
+                    with suppress(TooManyKeys):  # They are not worth all results.
+                        if not _are_too_many(keys, plain):
+                            keys |= apply_form(plain, form, place)
         return keys
 
     def encode(self) -> bytes:
@@ -100,10 +119,14 @@ def decode_usage(data: bytes) -> Usage:
     return Usage(*fields) if is_valid else Usage()
 
 
-def find_form(key: bytes, place: str) -> Form:
-    """Return all that sets a key apart from the keys of equal arguments."""
+def _are_too_many(keys: set[bytes], like: bytes) -> bool:
+    return len(keys) > MAX_KEYS or (len(keys) - 1) * len(like) > MAX_BYTES
+
+
+def find_forms(key: bytes, place: str) -> tuple[Form, Form]:
+    """Return the forms of a key by the rules of `forms`, and by those of `equality`."""
     plain, form = split_key(key, place)
-    return form | find_equal_form(plain)
+    return form, find_equal_form(plain)
 
 
 def get_place(signature: Signature | None) -> str:

@@ -163,10 +163,11 @@ def test_a_model_that_a_module_builds_from_data_has_its_own_results(
 @pytest.mark.slow
 def test_the_data_in_a_class_statement_counts_but_not_its_objects(cache, restart):
     source = """
-import threading
+import dataclasses, threading
 class Query:
     def __reduce__(self):
         raise SystemExit("it has run")
+@dataclasses.dataclass
 class Settings:
     rate, lock, query, _seen = DATA, threading.Lock(), Query(), [id(object()), id([])]
 """
@@ -174,6 +175,15 @@ class Settings:
 
     assert [1, 2, 1] == [cached(restart(source, n).Settings) for n in (1, 2, 1)]
     assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+def test_the_state_of_an_ordinary_class_does_not_split_its_results(cache, restart):
+    cached = memoize(cache, lambda cls: 1)
+    for number in (1, 2):
+        cached(restart("class Service:\n    started = DATA", number).Service)
+
+    assert 1 == cached.cache_info().misses
 
 
 def make_schemas(count):

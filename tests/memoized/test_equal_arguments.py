@@ -86,7 +86,7 @@ def test_equal_arguments_have_their_own_results_and_one_invalidation(
     assert 0 == many.invalidate(7, 8.0, value=loaded)
 
 
-@pytest.mark.parametrize("beside", [[], [[1, 2]], [[1, 2.0] * 60]])
+@pytest.mark.parametrize("beside", [[], [[1, 2]], [[1, 2.0] * 20]])
 def test_a_long_vector_is_invalidated_with_ints_for_its_whole_floats(cache, beside):
     cached, vector = memoize(cache, lambda vectors: 1), [n / 4 for n in range(100)]
     with_ints = [int(n) if n.is_integer() else n for n in vector]
@@ -94,6 +94,36 @@ def test_a_long_vector_is_invalidated_with_ints_for_its_whole_floats(cache, besi
         cached([loaded, *beside, Level.LOW])
         cached.invalidate([invalidated, *beside, 1])
         assert MISSING is cached.peek([loaded, *beside, Level.LOW])
+
+
+def test_optional_filters_are_reached_in_any_combination(cache, caplog):
+    cached, random = memoize(cache, lambda filters: 1), Random(1)
+    calls = [[random.choice([None, n]) for n in (0, 1) * 5] for _ in range(300)]
+
+    def write(call):
+        styles = (float, bool) * 5
+        return {
+            f"f{at}": n if n is None else styles[at](n) for at, n in enumerate(call)
+        }
+
+    for call in calls:
+        cached(write(call))
+    cached.invalidate({f"f{at}": n for at, n in enumerate(calls[-1])})
+
+    assert [MISSING, 1] == [cached.peek(write(calls[at])) for at in (-1, 0)]
+    assert "" == caplog.text
+
+
+def test_too_many_mixtures_of_types_cost_no_results(cache, caplog):
+    cached, random = memoize(cache, lambda scores: 1), Random(1)
+    calls = [[random.choice([0, 2.0]) for _ in range(12)] for _ in range(300)]
+    for call in calls:
+        cached(call)
+
+    cached.invalidate(calls[-1])
+
+    assert [MISSING, 1] == [cached.peek(calls[at]) for at in (-1, 0)]
+    assert "pass invalidate the same types" in caplog.text
 
 
 def test_data_that_varies_needs_few_forms(cache):

@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 
 from tests.memoized import test_contents
-from tests.memoized.test_contents import memoize, memoize_many
+from tests.memoized.test_contents import Shop, memoize, memoize_many
 
 cache = test_contents.cache
 
@@ -17,6 +17,7 @@ cache = test_contents.cache
 class Request:
     text: str = "tea"
     id: object = field(default_factory=uuid4)
+    calls: int = 0
 
 
 @pytest.mark.parametrize("decorate", [memoize, memoize_many])
@@ -25,8 +26,7 @@ class Request:
     [
         (lambda _: Request(), "value.id"),
         (lambda n: [Request(id=0), Request(id=n)], "value[-1].id"),
-        (lambda n: {"text": "tea", "calls": n}, "value['calls']"),
-        (lambda n: n + 0.5, "value"),
+        (lambda n: Request(id=0, calls=n), "value.calls"),
     ],
 )
 def test_the_part_that_always_differs_is_named(cache, caplog, decorate, make, path):
@@ -40,7 +40,13 @@ def test_the_part_that_always_differs_is_named(cache, caplog, decorate, make, pa
 
 @pytest.mark.parametrize(
     "make",
-    [lambda n: (n, "en"), lambda n: (f"{n}", [1.5]), lambda n: (Request(id=n // 2), 1)],
+    [
+        lambda n: (n, "en"),
+        lambda n: (uuid4(), n + 0.5),
+        lambda n: (Shop(f"{n}"), Request(f"{n}", id=0)),
+        lambda n: (f"{n}", [1.5]),
+        lambda n: (Request(id=n // 2), 1),
+    ],
 )
 def test_a_cold_cache_and_a_function_with_hits_say_nothing(cache, caplog, make):
     cached = memoize(cache, lambda a, b: 1)

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import warnings
 from dataclasses import dataclass
+from uuid import UUID
 
 import pytest
 
@@ -117,6 +118,29 @@ def test_an_object_that_gets_another_key_meanwhile_stores_nothing(cache, decorat
     assert ({1: "Rome"}, {1: "Oslo"}) == asyncio.run(main())
 
 
+class Account:
+    def __init__(self, number):
+        self.id, self.parts = number, [number]
+
+    @property
+    def pk(self):
+        return self.id, *self.parts
+
+    def __cache_key__(self):
+        return self.pk
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda self: vars(self).update(id=UUID(int=2)), lambda self: self.parts.append(2)],
+)
+def test_a_key_that_changes_behind_a_property_stores_nothing(cache, change):
+    cached = memoize(cache, change)
+    cached(Account(UUID(int=1))), cached(Account(UUID(int=1)))
+
+    assert 2 == cached.cache_info().misses
+
+
 @pytest.mark.slow
 def test_a_function_that_commits_leaves_no_transaction_open(cache):
     sqlalchemy = pytest.importorskip("sqlalchemy")
@@ -185,7 +209,7 @@ def test_only_the_changes_of_other_tasks_keep_a_result_out(cache, runner, is_dis
 def test_a_watch_that_has_used_its_budget_takes_any_change_for_anothers(
     cache, monkeypatch
 ):
-    monkeypatch.setattr(suspensions, "MAX_COMPARED", 100)
+    monkeypatch.setattr(suspensions, "MAX_COMPARED", 10)
     cached = memoize(cache, stream)
     for _ in range(2):
         asyncio.run(cached([{"content": ""}]))

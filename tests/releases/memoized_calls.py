@@ -18,6 +18,7 @@ from pathlib import PurePosixPath
 from threading import Lock
 from types import SimpleNamespace
 from typing import Generic, NamedTuple, TypeVar
+from urllib.parse import urlparse
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -26,6 +27,7 @@ import pandas as pd
 import polars as pl
 import pyarrow as pa
 import pydantic
+from openai.types import CompletionUsage
 
 import meshcache
 from meshcache.testing import isolated
@@ -75,6 +77,10 @@ class Shop:
         return "Oslo"
 
 
+class Ids(pydantic.RootModel[list[int]]):
+    pass
+
+
 Answer = pydantic.create_model("Answer", total=(int, 0))
 Label = Enum("Label", ["PAID", "OPEN"])
 
@@ -118,6 +124,11 @@ KEPT = {
     "model from JSON": lambda: Search.model_validate_json(
         Search(text="black tea").model_dump_json()
     ),
+    "root model": lambda: Ids([1]),
+    "model of a library": lambda: CompletionUsage(
+        completion_tokens=1, prompt_tokens=1, total_tokens=2
+    ),
+    "parsed URL": lambda: urlparse("/a"),
     "long model": lambda: Search(text="t" * 70_000),
     "frozen model": lambda: Frozen(text="tea"),
     "dataclass": lambda: Box([Box({"b": 1, "a": 2})]),
