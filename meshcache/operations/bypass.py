@@ -51,7 +51,7 @@ def bypass() -> Iterator[None]:
 
     Reads miss, and loaders run without storing their results. Writes and invalidations
     still apply. Other threads and tasks keep using the caches, slightly more slowly.
-    A task that is created in the block inherits it, as it does any context variable.
+    A task that is created in the block inherits it, so await that task in the block.
     """
     with _state.lock:
         _state.depth += 1
