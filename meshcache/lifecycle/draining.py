@@ -148,18 +148,17 @@ class Drainer:
         self.is_exiting = self._is_replaced = False
 
     def run(
-        self, notice: Notice, *, leaves: bool = False, until: Stage = Stage.LEAVE
+        self, notice: Notice, *, leaves: bool = False
     ) -> Generator[float, None, int]:
         """Yield seconds to pause; return how many partitions did not move completely.
 
         Args:
             notice: what the server, or the caller of `stop`, has said.
             leaves: whether the node announces its leave right afterwards.
-            until: the state at which to return.
         """
         runtime, view, left = self._runtime, self._make_view(self._runtime), 0
         machine = Shutdown(notice, monotonic(), is_replaced=self._is_replaced)
-        while machine.stage is not until:
+        while machine.stage is not Stage.LEAVE:
             is_early = Expect.EXIT in notice.expects
             if is_early and self.is_exiting and machine.stage is Stage.AWAIT_EXIT:
                 return 0
@@ -168,8 +167,6 @@ class Drainer:
             elif not machine.step(view, monotonic()):
                 yield POLL_INTERVAL
         self._is_replaced = machine.is_replaced
-        if until is not Stage.LEAVE:
-            return 0
         if machine.outcome is Outcome.HOST_STAYS and not runtime.alone:
             is_minor = is_dispensable(runtime.me, view.list_staying(), time_ns())
             if not (leaves and is_minor):  # Otherwise its leave says it all.

@@ -55,7 +55,7 @@ from meshcache.lifecycle.servers.workers import (
     warn_of_late_start,
     watcher,
 )
-from meshcache.lifecycle.shutdown import LEAVE_SHARE, Expect, Notice, Stage
+from meshcache.lifecycle.shutdown import LEAVE_SHARE, Expect, Notice
 from meshcache.lifecycle.stats import environment, report
 from meshcache.lifecycle.stats.sections import add_deprecated_stats
 from meshcache.lifecycle.stats.totals import (
@@ -437,12 +437,10 @@ class Lifecycle:
         return self._drain(Notice(deadline=monotonic() + timeout, is_final=False))
 
     @defer_logs()
-    def _drain(
-        self, notice: Notice, *, leaves: bool = False, until: Stage = Stage.LEAVE
-    ) -> int:
+    def _drain(self, notice: Notice, *, leaves: bool = False) -> int:
         """Run `Drainer.run` in this thread."""
         runtime, drainer = self._runtime, self._drainer
-        if runtime is not None and until is Stage.LEAVE:
+        if runtime is not None:
             self._readiness.mark_draining()
         if runtime is None or drainer is None:
             return 0
@@ -450,7 +448,7 @@ class Lifecycle:
             drainer.is_exiting, left = True, max(0.0, notice.deadline - monotonic())
             if self._join_early_drain is not None:
                 self._join_early_drain(left - min(LEAVE_TIMEOUT, left * LEAVE_SHARE))
-        with closing(drainer.run(notice, leaves=leaves, until=until)) as pauses:
+        with closing(drainer.run(notice, leaves=leaves)) as pauses:
             try:
                 while True:
                     runtime.changes.wait(next(pauses))
@@ -520,12 +518,12 @@ class Lifecycle:
         return left
 
     def await_successor(self, *, is_told: bool = False) -> float:
-        """Give a new worker or host time to start; return the time left for `stop`.
+        """Drain as an exit would; return the time left for `stop`.
 
         A worker that *is_told* to stop waits only for workers that have been started.
         """
         notice = self._read_notice(is_told=is_told)
-        self._drain(notice, until=Stage.AWAIT_SIBLINGS)
+        self._drain(notice)
         return max(0.0, min(STOP_TIMEOUT, notice.deadline - monotonic()))
 
     def stop_at_exit(self, *, is_told: bool = False) -> None:
