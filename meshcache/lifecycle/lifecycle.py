@@ -47,7 +47,7 @@ from meshcache.lifecycle.servers.notices import (
 )
 from meshcache.lifecycle.servers.signals import hold_off_sigterm
 from meshcache.lifecycle.servers.uvicorn import lacks_hook, stop_with_uvicorn
-from meshcache.lifecycle.servers.uwsgi import find_helper_remedy, is_uwsgi_master
+from meshcache.lifecycle.servers.uwsgi import is_spooler, is_uwsgi_master
 from meshcache.lifecycle.servers.workers import (
     is_loading_worker,
     is_worker,
@@ -221,8 +221,8 @@ class Lifecycle:
         is_late = not (is_asked or self.starts_with_worker) and runtime.handle.is_first
         if is_late and config.seeds:
             warn_of_late_start()
-        if config.seeds and runtime.handle.path and (remedy := find_helper_remedy()):
-            warn_of_abrupt_stop(remedy)
+        if config.seeds and runtime.handle.path and is_spooler():
+            warn_of_abrupt_stop("Use caches in a mule instead of uWSGI's spooler")
 
     def _adopt_runner(self, runner: Runner) -> None:
         runtime = runner.runtime

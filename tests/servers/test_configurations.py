@@ -83,6 +83,7 @@ SAFE = {
     ),
     "uwsgi-cheaper": Stock(UWSGI + "--cheaper 1 --master-as-root --uid nobody", "", 1),
     "uwsgi-idle-helpers": Stock(UWSGI + "--mule --spooler spool"),
+    "uwsgi-cron": Stock(UWSGI + "--cron '-1 -1 -1 -1 -1 {python} stock_app.py once'"),
     "uwsgi-mule": Stock(UWSGI + "--mule=stock_app:stay", "", 3),
     "uwsgi-daemon": Stock(UWSGI + EXEC_DAEMON + "--reload-mercy 30", "exits", 3),
     "uwsgi-emperor": Stock(
@@ -213,6 +214,8 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
 ):
     stock = SAFE[name]
     server = start(shop, stock, until, MESHCACHE_SEEDS=other.start().me.address)
+    if name == "uwsgi-cron":
+        until((shop.at / "ran").exists, 90)
     until(lambda: len(list_nodes(other)) == stock.nodes and other.settled, 90)
     things, old = fill(other), list_nodes(other)
     moved = other.stats()["engine"]["partitions_moved"]

@@ -10,11 +10,16 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
-from typing import Any, final
+from typing import Any, Final, final
 
 from meshcache.forks import notice_fork
-from meshcache.lifecycle.servers.signals import is_sigterm_handled, rely_on
+from meshcache.lifecycle.servers.signals import rely_on
 from meshcache.lifecycle.shutdown import RECYCLED, TOLD, UNEXPLAINED, Expect, Notice
+
+_DAEMON_REMEDY: Final = (
+    "If a program of attach-daemon uses a cache, begin its command with exec, let it "
+    "turn SIGTERM into sys.exit(), and set reload-mercy = 30"
+)
 
 
 def find_worker() -> int | None:
@@ -89,23 +94,15 @@ def find_remedy() -> str | None:
     hook, action = "hook-master-start", "unix_signal:15 gracefully_kill_them_all"
     if "UWSGI_EMPEROR_FD" in os.environ:
         hook, action = "hook-emperor-stop", "callint:gracefully_kill_them_all 0"
-    return None if action in str(uwsgi.opt) else f"Set {hook} = {action}"
+    if action not in str(uwsgi.opt):
+        return f"Set {hook} = {action}"
+    has_daemon = _read_option("attach-daemon") or _read_option("attach-daemon2")
+    return _DAEMON_REMEDY if has_daemon and not _read_option("reload-mercy") else None
 
 
-@rely_on("uWSGI")
-def find_helper_remedy() -> str | None:
-    """Return what to change if uWSGI would end this process last, without `atexit`."""
-    if find_worker() == 0 and getattr(sys.modules["uwsgi"], "i_am_the_spooler", bool)():
-        return "Use caches in a mule instead of the spooler, which uWSGI kills"
-    # A daemon has a session of its own, which the shell that runs it may lead.
-    is_child = "UWSGI_RELOADS" in os.environ and find_worker() is None
-    is_daemon = is_child and os.getsid(0) in {os.getpid(), os.getppid()}
-    if is_daemon and not is_sigterm_handled():
-        return (
-            "Begin the command of uWSGI's attach-daemon with exec, let it turn SIGTERM "
-            "into sys.exit(), and set reload-mercy = 30"
-        )
-    return None
+def is_spooler() -> bool:
+    """Return whether this is the spooler, which uWSGI kills after the workers."""
+    return bool(getattr(sys.modules.get("uwsgi"), "i_am_the_spooler", bool)())
 
 
 @rely_on("uWSGI")

@@ -63,7 +63,11 @@ if "dirty" in HABITS:
             things.get(0)
 
 
-if __name__ == "__main__":
+if sys.argv[1:] == ["once"]:
+    things.get(0)
+    meshcache.stop()
+    Path("ran").touch()
+elif __name__ == "__main__":
     if "exits" in HABITS:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     stay()
