@@ -602,7 +602,7 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
     if emptied is not None:
         succeed_emptied(handle.store.shared, emptied, monotonic())
     elif old is not None and not old.is_opened:
-        handle.store.shared.resumed_at_ms = old.resumed_at_ms
+        handle.store.shared.server_wait_at_ms = old.server_wait_at_ms
     return handle
 
 

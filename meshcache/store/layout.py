@@ -157,6 +157,7 @@ class SharedHeader:
     EMPTIED_AT: Final = 449
     RESUMED_AT: Final = 450
     COLD_START_UNTIL: Final = 451
+    SERVER_WAIT_AT: Final = 452
     CLEARS: Final = 460  # Three words; see clears.py. Release 0.9 leaves them alone.
     RESERVED_LOSS: Final = 463  # Two words; see host/pressure.py. Likewise.
 

@@ -101,7 +101,9 @@ class Shared:
     store, and one of release 0.7, have 1 until they are opened.
     """
     resumed_at_ms = SharedWord[int](SharedHeader.RESUMED_AT)
-    """When the application, rather than a job, last began to wait for other hosts."""
+    """When the application, rather than a job, last began to wait in a restart."""
+    server_wait_at_ms = SharedWord[int](SharedHeader.SERVER_WAIT_AT)
+    """When the server that is running now last began to wait for other hosts; or 0."""
     emptied_at_ms = SharedWord[int](SharedHeader.EMPTIED_AT)
     """When an earlier store handed everything over, until its takers are back; or 0."""
     cold_start_until_ms = SharedWord[int](SharedHeader.COLD_START_UNTIL)

@@ -164,6 +164,27 @@ def test_a_server_waits_only_once_for_a_silent_seed(world, is_recycled):
     assert is_recycled == bool(mesh.held("host-0"))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_server_running", [False, True])
+def test_a_start_that_was_killed_long_ago_costs_no_entry(world, is_server_running):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    call(mesh, "host-0", "aset_many", OLD)
+    for host in mesh.places:
+        mesh.drain_host(host)
+    await_exit(mesh)
+    read_at_start(mesh, "host-0")
+    mesh.stop_host("host-0", is_server_running=is_server_running)
+    mesh.simulator.advance(2 * BOOTSTRAP_TIMEOUT + 2)
+    mesh.add_worker("host-1")
+    mesh.simulator.advance(3.0)
+
+    mesh.add_worker("host-0")
+
+    mesh.simulator.advance(5.0)
+    assert OLD == call(mesh, "host-0", "aget_many", KEYS)
+
+
 WAITING = Standing(0, 0, True, True, False, 0, 0, 0)
 
 

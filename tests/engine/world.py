@@ -72,6 +72,7 @@ from meshcache.store.layout import SharedHeader
 from meshcache.store.partitions import State, state_of
 from meshcache.store.recovery.restart import (
     can_restart,
+    forget_wait,
     is_emptied,
     prepare_restart,
     succeed_emptied,
@@ -303,7 +304,7 @@ class World:
                 succeed_emptied(shared, old.store.shared, self.simulator.now + ahead)
         place = self.places[me.host]
         if is_first and old is not None and not old.store.shared.is_opened:
-            place.store.shared.resumed_at_ms = old.store.shared.resumed_at_ms
+            place.store.shared.server_wait_at_ms = old.store.shared.server_wait_at_ms
         host_id = place.store.shared.host
         if me.host == self.hidden:
             me = me._replace(address="sim://nowhere/control")
@@ -430,9 +431,11 @@ class World:
         for seat in killed:
             self.simulator.crash(seat.index, silent=silent)
         self._lingering[host] = place = self.places.pop(host)
-        # This follows `forget_wait`, which reads the processes of a real store.
-        if not is_server_running and not (killed and place.store.shared.is_restarting):
-            place.store.shared.resumed_at_ms = 0
+        if not is_server_running:
+            shared = place.store.shared
+            forget_wait(shared)
+            if not killed:  # No simulated process has the rank of a server's.
+                shared.resumed_at_ms = 0
 
     def restart_empty(self, host: str) -> list[Seat]:
         """Start a host at its old addresses without its store, as Docker does."""

@@ -20,10 +20,12 @@ import pytest
 from meshcache import Cache, Node, PeerUnavailable, clock
 from meshcache.engine.cluster import joining
 from meshcache.host import memory, preparation, resize, seals
+from meshcache.host.files import map_existing
 from meshcache.host.stores import remove_idle_stores
 from meshcache.lifecycle.servers.workers import watcher
 from meshcache.lifecycle.stores import open_host_store
 from meshcache.store import reserves
+from meshcache.store.shared import Shared
 
 pytestmark = pytest.mark.slow
 
@@ -282,6 +284,22 @@ def test_a_call_waits_for_a_restart_beside_a_silent_seed(machine):
         seed = f"127.0.0.1:{silent.getsockname()[1]}"
 
         assert machine.read(**LAN | {"seeds": seed}) == SESSIONS
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_a_new_server_does_not_inherit_the_search_for_a_seed(machine, was_killed):
+    """Its predecessor began to wait long ago, and was ended in mid-wait."""
+    machine.populate(**LAN)
+    shared = Shared(map_existing(machine.folder / "shared"))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        settings = LAN | {"seeds": f"127.0.0.1:{silent.getsockname()[1]}"}
+        machine.node(**settings).start().stop()
+        shared.is_restarting = shared.resumed_at_ms = shared.server_wait_at_ms = 2
+        shared.processes[4] = was_killed
+        began = clock.monotonic()
+
+        with machine.node(**settings) as node:
+            assert began <= node._runtime._engine.joining.began_at
 
 
 def test_a_store_that_was_alone_does_not_wait_for_seeds_that_refuse(

@@ -64,12 +64,12 @@ class Joining:
         was_last = self.is_restarting and stopped_at > 0 and missed_none
         dormant = manager.recovery.ledger.find_dormant() if was_last else b"\0"
         self.had_all_keys: Final = 0 not in dormant
-        resumed_at_ms = self._shared.resumed_at_ms
-        is_resumed = resumed_at_ms >= max(self._shared.is_restarting, 1)
+        began_at_ms = self._shared.server_wait_at_ms
+        is_resumed = began_at_ms >= max(self._shared.is_restarting, 1)
         goes_on = is_resumed and self._shared.is_waiting
-        self.began_at: Final = resumed_at_ms / 1000 if goes_on else context.started_at
+        self.began_at: Final = began_at_ms / 1000 if goes_on else context.started_at
         # The store keeps the time of a finished wait only while its server runs.
-        self._was_alone = self.had_all_keys and bool(resumed_at_ms) and not is_resumed
+        self._was_alone = self.had_all_keys and bool(began_at_ms) and not is_resumed
         self._peers = peers
         self._router = router
         self._is_first = is_first

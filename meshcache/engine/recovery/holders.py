@@ -70,8 +70,13 @@ class Holders:
         self._outbox = manager.outbox
         self._rank = rank
         # After a recycled or killed worker, the next one goes on with the same wait.
-        if rank >= shared.rank and shared.resumed_at_ms < max(shared.is_restarting, 1):
-            shared.resumed_at_ms = max(int(1000 * context.now), shared.is_restarting)
+        now_ms = max(int(1000 * context.now), shared.is_restarting)
+        if rank >= shared.rank and shared.resumed_at_ms < shared.is_restarting:
+            shared.resumed_at_ms = now_ms
+        if rank >= shared.rank and shared.server_wait_at_ms < (
+            shared.is_restarting or 1
+        ):
+            shared.server_wait_at_ms = now_ms
 
     def are_awaited(self, standings: Mapping[int, Standing]) -> bool:
         """Apply `must_wait`."""

@@ -20,7 +20,7 @@ from enum import Enum
 from math import ceil
 from typing import Final, final
 
-from meshcache.config.timers import BOOTSTRAP_TIMEOUT, GIVE_UP_SECONDS
+from meshcache.config.timers import BOOTSTRAP_TIMEOUT, EARLIEST_VERDICT, GIVE_UP_SECONDS
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
@@ -168,6 +168,8 @@ class RestartCheck:
             )
             limit = BOOTSTRAP_TIMEOUT
         is_early = context.count_waited(self._cluster.joining.began_at) < limit
+        # A worker that has inherited the wait must first meet the hosts that are there.
+        is_early |= context.count_waited(context.started_at) < EARLIEST_VERDICT
         if (verdict is Verdict.WAIT and is_early) or (
             verdict is Verdict.KEEP and self.holders.are_awaited(standings or {})
         ):

@@ -63,12 +63,12 @@ def succeed_emptied(new: Shared, old: Shared, now: float) -> None:
 def forget_wait(shared: Shared) -> None:
     """Let the next start of an unused store, whose server has gone, wait afresh.
 
-    Scripts, and servers that are killed in a restart, add up their waits instead,
-    because none of them may ever run for long enough.
+    Scripts, and servers that are killed, go on with the wait for the holders, because
+    none of them may ever run for long enough. That wait discards nothing at its end.
     """
     is_of_server = shared.rank == rank_process(ProcessKind.SERVING, is_in_server=True)
-    was_killed = any(shared.processes[::4])
-    if not shared.is_restarting or (is_of_server and not was_killed):
+    shared.server_wait_at_ms = 0
+    if is_of_server and not any(shared.processes[::4]):
         shared.resumed_at_ms = 0
 
 
