@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -12,7 +13,7 @@ import pytest
 
 from meshcache.clock import NEVER
 from meshcache.lifecycle import lifecycle
-from meshcache.lifecycle.servers import gunicorn, notices
+from meshcache.lifecycle.servers import gunicorn, notices, uvicorn
 from meshcache.lifecycle.servers.workers import is_serving
 from meshcache.lifecycle.shutdown import TOLD, Expect, Notice
 
@@ -159,3 +160,20 @@ def test_a_lone_stop_promises_a_restart_only_with_shared_memory(
 
     (warning,) = (text for text in caplog.messages if "They are lost" in text)
     assert is_shared == ("same shared memory" in warning)
+
+
+@pytest.mark.parametrize(
+    ("module", "expected"), [("uvicorn.server", [False]), ("uvicorn.protocols", [])]
+)
+def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected):
+    """An application that raises it is called from uvicorn's protocols."""
+    raised, stops = [], []
+    monkeypatch.setitem(sys.modules, "uvicorn.server", SimpleNamespace())
+    monkeypatch.setattr(uvicorn._Hook, "is_installed", False)
+    monkeypatch.setattr(signal, "raise_signal", raised.append)
+    monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_IGN)
+    uvicorn.stop_with_uvicorn(stops.append)
+
+    exec("signal.raise_signal(signal.SIGTERM)", {"__name__": module, "signal": signal})
+
+    assert ([signal.SIGTERM], expected) == (raised, stops)

@@ -31,7 +31,7 @@ def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
     raise_now = signal.raise_signal
 
     def raise_signal(number: int, /) -> None:
-        if number == signal.SIGTERM and is_in(list_own_calls()[:3], "uvicorn."):
+        if number == signal.SIGTERM and is_in(list_own_calls()[:3], "uvicorn.server."):
             _Hook.is_running = True
             try:
                 stop(signal.getsignal(number) == signal.SIG_DFL)
