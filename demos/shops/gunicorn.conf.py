@@ -1,3 +1,4 @@
 """gunicorn reads this file in its master, so each worker inherits the import."""
 
-import meshcache  # noqa: F401
+import meshcache.apps
+import meshcache.integrations.django  # noqa: F401

@@ -8,6 +8,8 @@ read the rest, such as Django's backend, from the new version's files.
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final, final
 
@@ -20,8 +22,9 @@ class _Refusal:
     """A finder for `sys.meta_path` that refuses the rest of this package."""
 
     @staticmethod
-    def find_spec(name: str, *_: object) -> None:
-        if name.startswith("meshcache."):
+    def find_spec(name: str, path: Sequence[str] | None, _: object = None, /) -> None:
+        # Frameworks also look for modules that do not exist, such as `models`.
+        if name.startswith("meshcache.") and PathFinder.find_spec(name, path):
             raise ImportError(
                 f"cannot import {name}: another version of meshcache has been "
                 "installed since this server imported it. Restart the server, because "
