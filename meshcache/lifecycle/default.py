@@ -39,7 +39,7 @@ from meshcache.lifecycle.servers.workers import (
     watch_server,
     watcher,
 )
-from meshcache.lifecycle.upgrades import refuse_mixed_versions
+from meshcache.lifecycle.upgrades import watch_for_mixed_versions
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
 from meshcache.runtime.loading.loaders import Loader
@@ -73,7 +73,7 @@ class _Default:
         """Replace the lock, which a thread of the parent may hold."""
         self.lock = CooperativeLock()
         watcher.is_running = watcher.has_served = False
-        refuse_mixed_versions()
+        watch_for_mixed_versions()
         if self.has_caches:  # A master that has loaded the application may have forked.
             watch_server(_start_when_serving, is_forked=True)
 

@@ -18,11 +18,8 @@ import os, sys, meshcache
 os.rename("meshcache-1.0.dist-info", f"meshcache-{sys.argv[1]}.dist-info")
 if not os.fork():
     assert meshcache.memoize
-    try:
-        import meshcache.integrations.asgi
-        print("imported", flush=True)
-    except ImportError as error:
-        print(error, flush=True)
+    import meshcache.integrations.asgi
+    print("imported", flush=True)
     os._exit(0)
 os.wait()
 """
@@ -30,15 +27,16 @@ os.wait()
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("version", "expected"), [("1.0", "imported"), ("1.1", "Restart the server")]
-)
-def test_a_worker_does_not_mix_two_versions(tmp_path, version, expected):
+@pytest.mark.parametrize(("version", "warnings"), [("1.0", 0), ("1.1", 1)])
+def test_a_worker_that_mixes_two_versions_runs_and_warns(tmp_path, version, warnings):
     shutil.copytree(Path(meshcache.__file__).parent, tmp_path / "meshcache")
     (tmp_path / "meshcache-1.0.dist-info").mkdir()
     command = [sys.executable, "-c", MASTER, version]
 
-    assert expected in subprocess.check_output(command, cwd=tmp_path, text=True)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, check=True)
+
+    assert b"imported\n" == done.stdout
+    assert warnings == done.stderr.count(b"Restart the server")
 
 
 DJANGO_MASTER = """
@@ -68,4 +66,8 @@ def test_a_django_worker_runs_its_masters_version_after_an_upgrade(tmp_path, clu
     command = [sys.executable, "-c", DJANGO_MASTER]
     env = os.environ | {"MESHCACHE_CLUSTER": cluster}
 
-    assert b"served\n" == subprocess.check_output(command, cwd=tmp_path, env=env)
+    output = subprocess.check_output(
+        command, cwd=tmp_path, env=env, stderr=subprocess.STDOUT
+    )
+
+    assert b"served\n" == output
