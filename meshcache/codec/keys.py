@@ -323,6 +323,13 @@ def _encode_plain(_value: object, _depth: int, _details: _Details) -> bytes:
     return b""
 
 
+def snapshot_plain(value: object) -> bytes:
+    """Return the content and order of plain data; nothing for other or endless data."""
+    ranks = _Details()
+    data = _encode_plain(value, 0, ranks)
+    return data and data + dumps(ranks[:], _PLAIN_MARSHAL)
+
+
 def _encode_sequence(
     tag: bytes,
     values: list[Any] | tuple[Any, ...],

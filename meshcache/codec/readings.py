@@ -3,7 +3,7 @@
 A `__cache_key__` is the application's code, and calling it can have effects: after a
 commit, an ORM loads the row again and begins a transaction. So a call asks each object
 once, and every later step of that call uses the remembered answer. It asks again only
-if the object's attributes show that it has changed, but not that it has expired.
+if the object may have changed, and its attributes do not show that it has expired.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import copy
+from functools import cached_property
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, TypeAlias, final
 
@@ -72,19 +73,33 @@ class Reading(dict[int, tuple[object, object]]):
     def list_changed(self) -> Iterator[tuple[object, object]]:
         """Yield each object that has changed since `close`, with its earlier token.
 
-        One that has lost an attribute, as an expired row has, must not be asked again.
+        That includes one with more parts or items than are watched. But one that has
+        lost an attribute, as an expired row has, is not asked again.
         """
         for value, token, parts in self._watched or ():
-            has_changed = has_expired = False
+            has_changed, has_expired = len(parts) >= MAX_WATCHED, False
             for part, before in parts:
                 now = _read_state(part)
+                has_changed |= _has_unread_items(part)
                 has_changed |= len(now) != len(before) or any(
                     now.get(name, MISSING) is not item for name, item in before.items()
                 )
                 if type(part) not in _CONTAINERS:
-                    has_expired |= not before.keys() <= now.keys()
+                    has_expired |= any(
+                        type(getattr(type(part), str(name), 0)) is not cached_property
+                        for name in before.keys() - now.keys()
+                    )
             if has_changed and not has_expired:
                 yield value, token
+
+
+def _has_unread_items(part: Any) -> bool:
+    """Return whether *part* has items that can change unseen by `_read_state`."""
+    if (cls := type(part)) in _CONTAINERS:
+        return len(part) > MAX_ITEMS
+    if issubclass(cls, tuple):
+        return not _SCALARS.issuperset(map(type, tuple.__iter__(part)))
+    return hasattr(cls, "__setitem__") or issubclass(cls, set)
 
 
 def _read_parts(value: object) -> list[tuple[object, _State]]:

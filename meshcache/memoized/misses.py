@@ -83,11 +83,12 @@ def _list_parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, object
         for name, item in (state | (state.get("__pydantic_private__") or {})).items():
             if type(item) not in NATIVE_TYPES - CONTAINER_TYPES:
                 yield from _list_parts(f"{path}.{name}", item, depth + 1)
-            elif _may_be_generated(cls, name, item):
+            elif _may_be_generated(value, name, item):
                 yield f"{path}.{name}", item
 
 
-def _may_be_generated(cls: Any, name: str, value: object) -> bool:
+def _may_be_generated(record: Any, name: str, value: object) -> bool:
+    cls = type(record)
     fields = (
         getattr(cls, "__pydantic_fields__", None)
         or getattr(cls, "__dataclass_fields__", None)
@@ -100,4 +101,7 @@ def _may_be_generated(cls: Any, name: str, value: object) -> bool:
         fields[name], "default_factory", getattr(default, "factory", None)
     )
     is_derived = getattr(fields[name], "init", None) is False
-    return callable(factory) or is_derived or type(default) is type(value) is int
+    if callable(factory):  # Only pydantic records whether the caller has passed it.
+        return name not in getattr(record, "__pydantic_fields_set__", ())
+    is_id = name.rpartition("_")[2] == "id"
+    return is_derived or (type(default) is type(value) is int and not is_id)

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from functools import partial, wraps
-from marshal import dumps
 from operator import is_
 from types import CoroutineType, coroutine
 from typing import TYPE_CHECKING, Any, Final, cast, final
 
+from meshcache.codec.keys import snapshot_plain
 from meshcache.memoized.calls import list_parts
 from meshcache.operations.steps import require_asyncio
 
@@ -24,19 +24,16 @@ MAX_COMPARED: Final = 200_000
 """After comparing so many items, the rest of a call counts as one suspension."""
 BYTES_PER_ITEM: Final = 256
 """Plain data is compared as bytes, of which so many cost as much as one item."""
-MAX_CHEAP_ITEMS: Final = 256
+MAX_CHEAP_ITEMS: Final = 8192
 
 
 def is_cheap_to_watch(argument: object) -> bool:
-    """Return whether an argument has up to 64 KiB of plain data, or few objects."""
+    """Return whether an argument has up to 2 MiB of plain data, or 8,192 objects."""
     return _count_items(_take_snapshot([argument])) <= MAX_CHEAP_ITEMS
 
 
 def _take_snapshot(arguments: list[object]) -> bytes | list[object]:
-    try:
-        return dumps(cast("Any", arguments), 2)  # Later formats depend on references.
-    except ValueError:  # They contain objects.
-        return list_parts(arguments)
+    return snapshot_plain(arguments) or list_parts(arguments)
 
 
 def _count_items(snapshot: bytes | list[object]) -> int:

@@ -18,6 +18,7 @@ class Request:
     text: str = "tea"
     id: object = field(default_factory=uuid4)
     calls: int = 0
+    user_id: int = 0
 
 
 @pytest.mark.parametrize("decorate", [memoize, memoize_many])
@@ -46,6 +47,7 @@ def test_the_part_that_always_differs_is_named(cache, caplog, decorate, make, pa
         lambda n: (Shop(f"{n}"), Request(f"{n}", id=0)),
         lambda n: (f"{n}", [1.5]),
         lambda n: (Request(id=n // 2), 1),
+        lambda n: (Request(id=0, user_id=n), 1),
     ],
 )
 def test_a_cold_cache_and_a_function_with_hits_say_nothing(cache, caplog, make):

@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import warnings
+from array import array
+from collections import OrderedDict, deque
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import cached_property
 from uuid import UUID
 
 import pytest
@@ -142,6 +146,77 @@ def test_a_key_that_changes_behind_a_property_stores_nothing(cache, change):
 
 
 @pytest.mark.slow
+class History:
+    def __init__(self, items):
+        self.items = items
+
+    @cached_property
+    def summary(self):
+        return "short"
+
+    def __cache_key__(self):
+        return repr(self.items)
+
+
+def replace_items(history):
+    assert history.summary
+    del history.summary
+    history.items = "other"
+
+
+@pytest.mark.parametrize(
+    ("items", "change"),
+    [
+        ([0] * 101, lambda self: self.items.append(1)),
+        (deque([0]), lambda self: self.items.append(1)),
+        (OrderedDict(a=0), lambda self: self.items.update(a=1)),
+        (array("b", [0]), lambda self: self.items.append(1)),
+        (([0],), lambda self: self.items[0].append(1)),
+        ([{"n": n} for n in range(30)], lambda self: self.items[-1].update(n=0)),
+        ("first", replace_items),
+    ],
+)
+def test_a_key_that_changes_where_nothing_watches_stores_nothing(cache, items, change):
+    cached = memoize(cache, change)
+    for history in (History(deepcopy(items)), History(deepcopy(items))):
+        assert history.summary
+        cached(history)
+
+    assert 2 == cached.cache_info().misses
+
+
+def test_another_tasks_change_to_what_a_key_function_reads_stores_nothing(cache):
+    @cache.memoize(key=len, name="count")
+    async def count(items):
+        started.set()
+        await changed.wait()
+        return len(items)
+
+    async def main():
+        call = asyncio.create_task(count(items := [*first]))
+        await started.wait()
+        items.append(None)
+        changed.set()
+        return await call, await count(first)
+
+    first = [UUID(int=number) for number in range(300)]
+    started, changed = asyncio.Event(), asyncio.Event()
+
+    assert (301, 300) == asyncio.run(main())
+
+
+def test_an_async_function_takes_a_tree_with_links_to_its_root(cache):
+    @cache.memoize(key=lambda node: node["id"])
+    async def count_children(node):
+        await asyncio.sleep(0)
+        return len(node["children"])
+
+    root = {"id": 1}
+    root["children"] = [{"parent": root}, {"parent": root}]
+
+    assert 2 == asyncio.run(count_children(root))
+
+
 def test_a_function_that_commits_leaves_no_transaction_open(cache):
     sqlalchemy = pytest.importorskip("sqlalchemy")
     from sqlalchemy.orm import Session, declarative_base
