@@ -54,8 +54,11 @@ MEMOIZE_DEFAULTS = {
     **dict.fromkeys(("soft_timeout", "wait_timeout", "audit"), "UNSET"),
     **dict.fromkeys(("name", "cache_if", "load_timeout", "key", "maxsize"), "None"),
     **dict.fromkeys(("ignore", "tags", "errors"), "()"),
-    "version": "1", "identity": '"auto"', "fill": '"caller"',
-    "error_ttl": "0", "typed": "True",
+    "version": "1",
+    "identity": '"auto"',
+    "fill": '"caller"',
+    "error_ttl": "0",
+    "typed": "True",
 }
 """The defaults of a memoized function's options, as far as they can be written."""
 
