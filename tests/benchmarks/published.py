@@ -40,6 +40,7 @@ COMMANDS = {
     "gossip": "bench_gossip.py",
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
+    "resize": "bench_store.py --only resize --megabytes 64 1000 2000",
     "arguments": "bench_arguments.py",
     "identity": "bench_identity.py",
     "footprint": "bench_footprint.py --seconds 15",
