@@ -124,6 +124,13 @@ class Causes:
     def stop_server(self):
         self.patch.setattr(rq, "is_stopping", lambda: True)
 
+    def age_clear(self):
+        # Or the sibling, which shares the store, could settle it first.
+        self.patch.setattr(member, "settle_clears", lambda *_: None)
+        shared = self.runtime.store.shared
+        shared.clear(b"pages", 1)
+        shared.mark_tags(range(1, shared.tags.capacity + 2), 1)
+
     def remove_store(self):
         shutil.rmtree(self.node.find_store_folder())
 
@@ -134,6 +141,7 @@ CAUSES = {
     Event.BACKEND: Causes.use_backend,
     "scan the directory": Causes.forget_link,
     "manage memory": Causes.exhaust_memory,
+    "settle clears": Causes.age_clear,
     "allow growth": Causes.replace_segments,
     "close unused connections": Causes.close_loop,
     "hook a late uvicorn": Causes.import_uvicorn,

@@ -114,6 +114,10 @@ def test_random_records_leave_the_same_bytes_as_in_python(stack, seed):
         ours.put(*entry), reference.put(*entry)
 
         logged = ours.compiled.apply(ours.store.segments, *terms)
+        assert (logged is None) == reference.store.shared.cleared.must_settle
+        if logged is None:  # That is left to Python.
+            _try_now(ours.store.settle_clears())
+            logged = ours.compiled.apply(ours.store.segments, *terms)
 
         expected = _try_now(reference.invalidator.apply(*terms))
         assert logged is not None

@@ -146,10 +146,10 @@ def test_a_scan_of_a_growing_index_misses_nothing(host, scan):
 def test_ranks_from_before_a_shrink_hide_no_entry_of_a_growing_index(host):
     ranking = copy_ranks(host)
     # The first pass covers the slots that are about to be merged and split again.
-    ranks = bytes(3 * (slot >= 2000) for slot in range(len(ranking.ranks)))
+    slots = bytes(12 * (slot < 2000) for slot in range(len(ranking.slots)))
     host.now += SCAN_SECONDS
     host.write_others(300, 8000)
-    pages = read_snapshot(host, ranking._replace(ranks=ranks))
+    pages = read_snapshot(host, ranking._replace(slots=slots, passes=(0, 12)))
     found = next(pages)
 
     host.write_others(3000, 0)
