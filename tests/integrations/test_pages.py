@@ -216,5 +216,5 @@ def test_the_settings_for_replacing_redis_work(shell, redis_port):
 
     assert "RedisCache None" == run(before, USE_DJANGO)
     assert "MigratingCache Ada" == run(before, shadow, USE_DJANGO)
-    assert "MeshCache None" == run(after, USE_DJANGO)
+    assert "MeshCache None" == run(before, after, USE_DJANGO)
     assert "True Grace" == run(flask, USE_FLASK)

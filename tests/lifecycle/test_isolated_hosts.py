@@ -123,7 +123,7 @@ def test_only_a_node_greets(make_host):
 def test_refusals_by_a_process_that_has_exited_are_not_reported(free_port, caplog):
     link = SimpleNamespace(endpoint=f"127.0.0.1:{free_port()}", established=False)
 
-    links._explain_refusal(link)
+    links._explain_refusal(link, has_secret=True)
 
     assert "" == caplog.text
 

@@ -195,4 +195,4 @@ def test_node_prints_membership_changes_and_leaves_on_a_signal(
     assert 2 == sum("is alive" in line for line in said)
     assert 0 == third.returncode
     assert last.endswith("left the cluster\n")
-    assert any(f"node {name}" in line and "is left" in line for line in heard)
+    assert any(f"node {name}" in line and "has left" in line for line in heard)
