@@ -252,8 +252,10 @@ def test_new_connections_are_refused_when_descriptors_are_scarce(guarded):
         # Fewer than the reserve of 16 are left, but enough for other threads too.
         resource.setrlimit(resource.RLIMIT_NOFILE, (last + 14, limits[1]))
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        # The compiled server goes by the number of the new descriptor. So it accepts a
+        # connection in the place of one that a finalizer or another thread has closed.
         with pytest.raises(PermissionError):
-            guarded.caller()
+            [guarded.caller() for _ in range(5)]
 
     assert b"hello" == asked(member, b"hello")
 
