@@ -197,12 +197,19 @@ def encode_in_call(value: object, reading: Reading | None) -> bytes | Detailed:
     return encode_if_compiled(value) or encode_argument(value, reading=reading)
 
 
+def encode_token(token: object, reading: Reading) -> object:
+    """Encode the result of a `__cache_key__`; None if it is refused, and so ignored."""
+    try:
+        return encode_in_call(token, reading)
+    except KeyRefused:
+        return None
+
+
 def has_same_objects(reading: Reading) -> bool:
     """Return whether no `__cache_key__` of a call names another object by now."""
-    for value, token in reading.list_changed():
+    for value, before in reading.list_changed():
         with suppress(Exception):  # A row has no key once its session has closed.
-            now = encode_argument(Reading().read_token(value))
-            if now != encode_in_call(token, reading):
+            if encode_argument(Reading().read_token(value)) != before:
                 return False
     return True
 

@@ -8,9 +8,8 @@ if the object may have changed, and its attributes do not show that it has expir
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from copy import copy
 from functools import cached_property
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, TypeAlias, final
@@ -58,20 +57,19 @@ class Reading(dict[int, tuple[object, object]]):
             self[id(value)] = value, token() if is_method else token
         return self[id(value)][1]
 
-    def close(self) -> None:
-        """Ask no further object, and note the attributes of those that were asked."""
+    def close(self, encode: Callable[[object, Reading], object]) -> None:
+        """Ask no further object, and note the attributes of those that were asked.
+
+        Their tokens are encoded, because a token may contain the object's own lists.
+        """
         if self._watched is None:
             self._watched = [
-                (
-                    value,
-                    copy(token) if type(token) in _CONTAINERS else token,
-                    _read_parts(value),
-                )
+                (value, encode(token, self), _read_parts(value))
                 for value, token in self.values()
             ]
 
     def list_changed(self) -> Iterator[tuple[object, object]]:
-        """Yield each object that has changed since `close`, with its earlier token.
+        """Yield each object that has changed since `close`, with its encoded token.
 
         That includes one with more parts or items than are watched. But one that has
         lost an attribute, as an expired row has, is not asked again.

@@ -40,6 +40,7 @@ from meshcache.codec.keys import (
     encode_argument,
     encode_if_compiled,
     encode_in_call,
+    encode_token,
     has_same_objects,
     join_elements,
     strip_details,
@@ -189,7 +190,7 @@ class _Call:
         if not self._is_short:
             self._located = self._locate_all(keys)
             if self._reading is not None:
-                self._reading.close()
+                self._reading.close(encode_token)
         if self._further and runtime is not None:
             arguments = self._further.items()
             self._function._misses.add(region, arguments)

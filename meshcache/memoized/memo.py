@@ -10,7 +10,13 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.keys import Detailed, decode_key, encode_key, has_same_objects
+from meshcache.codec.keys import (
+    Detailed,
+    decode_key,
+    encode_key,
+    encode_token,
+    has_same_objects,
+)
 from meshcache.codec.readings import Reading
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
@@ -129,7 +135,7 @@ class Memo:
 
     async def prepare(self, call: Call) -> None:
         """Compute the fingerprint of *call* without blocking the event loop."""
-        call.reading.close()  # Other tasks may run from here on.
+        call.reading.close(encode_token)  # Other tasks may run from here on.
         await self.region.prepare()
         if call.has_objects and not is_bypassed():
             await self.identity.prepare(has_objects=True)
@@ -298,7 +304,7 @@ class Memo:
         The function may change its own lists, dicts and sets, as with `ids.sort()`, or
         use up what `key=` reads. Other changes keep the result private.
         """
-        call.reading.close()
+        call.reading.close(encode_token)
         has_key_function = self._settings.key is not None
         matches = is_unchanged = partial(self.keys.is_unchanged, call)
         if has_key_function:  # Only that function knows which arguments count.

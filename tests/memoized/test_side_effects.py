@@ -145,7 +145,6 @@ def test_a_key_that_changes_behind_a_property_stores_nothing(cache, change):
     assert 2 == cached.cache_info().misses
 
 
-@pytest.mark.slow
 class History:
     def __init__(self, items):
         self.items = items
@@ -156,6 +155,14 @@ class History:
 
     def __cache_key__(self):
         return repr(self.items)
+
+
+class Chat:
+    def __init__(self, wrap):
+        self.turns, self.wrap = [{"content": "hello"}], wrap
+
+    def __cache_key__(self):
+        return self.wrap(self.turns)
 
 
 def replace_items(history):
@@ -181,6 +188,21 @@ def test_a_key_that_changes_where_nothing_watches_stores_nothing(cache, items, c
     for history in (History(deepcopy(items)), History(deepcopy(items))):
         assert history.summary
         cached(history)
+
+    assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("wrap", [list, lambda turns: ("model", turns), Sealed])
+def test_a_change_inside_the_result_of_cache_key_stores_nothing(cache, wrap, is_async):
+    def answer(chat):
+        chat.turns[-1]["content"] += "!"
+
+    async def aanswer(chat):
+        answer(chat)
+
+    cached = memoize(cache, aanswer if is_async else answer)
+    finish(cached(Chat(wrap))), finish(cached(Chat(wrap)))
 
     assert 2 == cached.cache_info().misses
 
@@ -217,6 +239,7 @@ def test_an_async_function_takes_a_tree_with_links_to_its_root(cache):
     assert 2 == asyncio.run(count_children(root))
 
 
+@pytest.mark.slow
 def test_a_function_that_commits_leaves_no_transaction_open(cache):
     sqlalchemy = pytest.importorskip("sqlalchemy")
     from sqlalchemy.orm import Session, declarative_base
