@@ -87,9 +87,10 @@ class _Part(NamedTuple):
 
 def find_equal_form(plain: bytes) -> Form:
     """Return how a plain key differs from its common key."""
+    if not _may_have_styles(plain):
+        return PLAIN_FORM
     parts: list[_Part] = []
-    if _may_have_styles(plain):
-        _collect_parts(plain, _ROOT, parts)
+    _collect_parts(plain, _ROOT, parts)
     if all(part.is_hint or part.style == _AS_IS for part in parts):
         return PLAIN_FORM
     return frozenset(_summarize(parts, 0))
@@ -152,6 +153,9 @@ def _may_have_styles(key: bytes) -> bool:
 def _collect_parts(key: bytes, places: _Places, parts: list[_Part]) -> None:
     if key[0] in b"sbn":
         return
+    if key[:1] == b"i":
+        parts.append(_Part(places, "i", _AS_IS))
+        return
     tags = list_item_tags(key) if places is not _ROOT else b""
     if tags and key[:1] == b"[" and not {*b".i"} <= {*tags}:
         # One number of each kind stands for all items.
@@ -186,11 +190,12 @@ def _summarize(parts: list[_Part], level: int) -> Iterator[tuple[str, Style]]:
 def _list_parts(key: bytes, places: _Places) -> Iterator[tuple[bytes, _Places]]:
     """Yield the elements of a container, with their places."""
     tag, items = key[:1], split_elements(key[1:])
-    first, second, third = places
+    (first, second, third), label = places, ""
     for at, item in enumerate(items):
         steps: tuple[object, object, object] = at, at, at
         if tag == b"{":  # Pairs are sorted, so a position may differ in an equal key.
-            name = f"{at % 2}:{_name_key(items[at - at % 2])}"
+            label = label if at % 2 else _name_key(item)
+            name = f"{at % 2}:{label}"
             steps = at % 2, at % 2 and name, name
         elif tag == b"<":
             steps = 0, 0, _name_key(item)
@@ -203,7 +208,7 @@ def _list_parts(key: bytes, places: _Places) -> Iterator[tuple[bytes, _Places]]:
 
 
 def _name_key(key: bytes) -> str:
-    return xxh32_hexdigest(make_common(key))
+    return xxh32_hexdigest(key if key[:1] == b"s" else make_common(key))
 
 
 def _get_kind(common: bytes) -> str:

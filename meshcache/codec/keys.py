@@ -449,8 +449,7 @@ _ENCODERS[UUID] = _encode_uuid
 def _encode_object(value: Any, depth: int, details: _Collected) -> bytes:
     """Encode an instance of a class that is not built in."""
     cls: Any = type(value)
-    # A failing `hasattr` is slow for a pydantic model.
-    if hasattr(cls, "__cache_key__") if type(cls) is type else _has_key_method(cls):
+    if hasattr(cls, "__cache_key__") if type(cls) is type else has_key_method(cls):
         return _encode_opaque(value, depth, details)
     if (
         details is not None
@@ -463,7 +462,8 @@ def _encode_object(value: Any, depth: int, details: _Collected) -> bytes:
     return _choose_encoder(cls)(value, depth, details)
 
 
-def _has_key_method(cls: type[Any]) -> bool:
+def has_key_method(cls: type[Any]) -> bool:
+    """Return whether *cls* has a `__cache_key__`; `hasattr` is slow for a model."""
     try:
         type.__getattribute__(cls, "__cache_key__")
     except AttributeError:

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
+from operator import is_
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, TypeAlias, final
 
@@ -22,6 +23,7 @@ MAX_ITEMS: Final = 100
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _CONTAINERS: Final = frozenset({dict, list, set})
+_CODE: Final = type, ModuleType, FunctionType
 
 _State: TypeAlias = dict[object, object]
 
@@ -77,16 +79,18 @@ class Reading(dict[int, tuple[object, object]]):
         for value, token, parts in self._watched or ():
             has_changed, has_expired = len(parts) >= MAX_WATCHED, False
             for part, before in parts:
-                now = _read_state(part)
-                has_changed |= _has_unread_items(part)
-                has_changed |= len(now) != len(before) or any(
-                    now.get(name, MISSING) is not item for name, item in before.items()
-                )
-                if type(part) not in _CONTAINERS:
-                    has_expired |= any(
+                is_container = type(part) in _CONTAINERS
+                if is_container and has_changed:
+                    continue
+                if (now := _read_state(part)).keys() != before.keys():
+                    has_changed = True
+                    has_expired |= not is_container and any(
                         type(getattr(type(part), str(name), 0)) is not cached_property
                         for name in before.keys() - now.keys()
                     )
+                elif not has_changed:
+                    is_same = all(map(is_, map(now.get, before), before.values()))
+                    has_changed = not is_same or _has_unread_items(part)
             if has_changed and not has_expired:
                 yield value, token
 
@@ -105,34 +109,39 @@ def _read_parts(value: object) -> list[tuple[object, _State]]:
     parts, seen = [(value, _read_state(value))], {id(value)}
     for _, state in parts:
         for item in state.values():
-            if (
-                len(parts) < MAX_WATCHED
-                and type(item) not in _SCALARS
-                and id(item) not in seen
-            ):
+            if type(item) not in _SCALARS and id(item) not in seen:
                 seen.add(id(item))
-                if not issubclass(type(item), type | ModuleType | FunctionType):
+                if not issubclass(type(item), _CODE):
                     parts.append((item, _read_state(item)))
+                if len(parts) == MAX_WATCHED:
+                    return parts
     return parts
 
 
 def _read_state(value: Any) -> _State:
     """Return attributes or items, without running a property or `__getattr__`."""
-    cls = type(value)
+    cls: Any = type(value)
     if cls in _CONTAINERS:
         items = [*value] if len(value) <= MAX_ITEMS else []
         return dict(
             enumerate([*items, *value.values()] if items and cls is dict else items)
         )
     state: _State = {}
-    is_proxy = False
-    for base in cls.__mro__:
-        members = vars(base)
-        is_proxy |= type(members.get("__dict__")) is property
-        for name, member in members.items() if "__slots__" in members else ():
-            if type(member) is MemberDescriptorType:
-                with suppress(AttributeError):
-                    state[name] = member.__get__(value)
-    with suppress(AttributeError):
-        state.update({} if is_proxy else object.__getattribute__(value, "__dict__"))
+    slots, has_dict = _read_layout(cls)
+    for name, slot in slots:
+        with suppress(AttributeError):
+            state[name] = slot.__get__(value)
+    try:  # noqa: SIM105 - `suppress` would take most of the time
+        state.update(object.__getattribute__(value, "__dict__") if has_dict else ())
+    except AttributeError:
+        pass
     return state
+
+
+@lru_cache(maxsize=1024)
+def _read_layout(cls: Any) -> tuple[list[tuple[str, MemberDescriptorType]], bool]:
+    """Return the slots of a class, and whether its `__dict__` is not a property."""
+    bases = [*map(vars, cls.__mro__)]
+    members = (each for base in bases if "__slots__" in base for each in base.items())
+    slots = [each for each in members if type(each[1]) is MemberDescriptorType]
+    return slots, not any(type(base.get("__dict__")) is property for base in bases)

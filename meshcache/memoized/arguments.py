@@ -113,6 +113,7 @@ class Binder:
             n.startswith(RESERVED_PREFIX) for n in parameters
         )
         is_variadic = any(p.kind in _VARIADIC for p in self._parameters)
+        self._is_positional = all(p.kind in POSITIONAL for p in self._parameters)
         self.is_fixed: Final = not is_variadic and not self.has_reserved_names
         self.takes_keywords: Final = any(p.kind is p.VAR_KEYWORD for p in self._kept)
         self._parameter_source, self._defaults = _format_parameters(self._parameters)
@@ -252,6 +253,8 @@ class Binder:
 
     def spread(self, values: Bound) -> tuple[Bound, dict[str, Any]]:
         """Split the values of all parameters into positional and keyword arguments."""
+        if self._is_positional:
+            return values, {}
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         for parameter, value in zip(self._parameters, values, strict=True):

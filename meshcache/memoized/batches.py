@@ -192,8 +192,7 @@ class _Call:
             if self._reading is not None:
                 self._reading.close(encode_token)
         if self._further and runtime is not None:
-            arguments = self._further.items()
-            self._function._misses.add(region, arguments)
+            self._function._misses.add(region, self._further, self._further.values())
         return runtime, load_many(region, runtime, self._make_batch(runtime))
 
     def delete(self) -> tuple[Runtime | None, Steps[int]]:

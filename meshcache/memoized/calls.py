@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from inspect import unwrap
 from itertools import count
 from types import FunctionType, MethodType
@@ -40,6 +40,7 @@ from meshcache.codec.keys import (
     encode_argument,
     encode_in_call,
     encode_key,
+    has_key_method,
     has_same_objects,
     strip_details,
 )
@@ -148,8 +149,12 @@ class CallKeys:
         if self.is_method and bound:
             _, token = reading.get(id(bound[0]), (None, MISSING))
             if token is MISSING:
-                with suppress(*NO_KEY_METHOD):  # The encoding raises, with advice.
-                    reading.add(bound[0], token := bound[0].__cache_key__())
+                try:
+                    token = bound[0].__cache_key__()
+                except NO_KEY_METHOD:
+                    pass  # The encoding raises, with advice.
+                else:
+                    reading[id(bound[0])] = bound[0], token
             if are_plain(map(type, parts := (token, *bound[1:]))):
                 return (type(bound[0]), *parts)
         for argument in bound:
@@ -380,18 +385,19 @@ _COLLECTIONS: Final = frozenset({Counter, OrderedDict, array, defaultdict, deque
 
 def _read_fields(value: Any) -> dict[str, Any]:
     """Return the fields of a frozen dataclass or pydantic model; else `{}`."""
-    cls = type(value)
-    if hasattr(cls, "__cache_key__"):
-        return {}
-    if hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_config"):
-        if not cls.model_config.get("frozen"):
-            return {}
-        names = (*cls.model_fields, "__pydantic_extra__", "__pydantic_private__")
-    elif getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
-        names = tuple(list_dataclass_fields(cls) or ())
-    else:
+    cls: Any = type(value)
+    if not (names := _list_frozen_fields(cls)) or hasattr(cls, "__cache_key__"):
         return {}
     return {name: getattr(value, name, None) for name in names}
+
+
+@lru_cache(maxsize=256)
+def _list_frozen_fields(cls: Any) -> tuple[str, ...]:
+    if hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_config"):
+        names = (*cls.model_fields, "__pydantic_extra__", "__pydantic_private__")
+        return names if cls.model_config.get("frozen") else ()
+    is_frozen = getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
+    return (is_frozen and list_dataclass_fields(cls)) or ()
 
 
 @native.list_orders
@@ -443,7 +449,7 @@ def _is_named_tuple(cls: type) -> bool:
 def _is_data_object(cls: Any) -> bool:
     """Whether *cls* is not built in, and its instances count by their content."""
     is_data = cls in _COLLECTIONS or find_state_reader(cls) or find_array_reader(cls)
-    return bool(is_data) and not hasattr(cls, "__cache_key__")
+    return bool(is_data) and not has_key_method(cls)
 
 
 def is_mutable(value: Any, depth: int = 0, *, counts_objects: bool = True) -> bool:

@@ -159,7 +159,12 @@ class Memo:
             if value is not MISSING:
                 return value
         runtime, located = region.runtime, None
-        if runtime is not None and isinstance(key, ENCODINGS) and self._has_seen(bound):
+        if not isinstance(key, ENCODINGS):
+            if runtime is not None and self.binder.is_fixed:  # The wrapper has looked.
+                encoding = self.binder.encode(bound, reading)
+                whole = build_key(region.prefix, encoding, ())
+                located = self._shorten(whole, encoding, key)
+        elif runtime is not None and self._has_seen(bound):
             has_objects = not reading.is_plain and has_object_arguments(bound)
             if not has_objects or True in self.identity.fingerprints:
                 prefix = self._get_prefix(has_objects=has_objects)
@@ -219,7 +224,9 @@ class Memo:
 
     async def acall(self, call: Call) -> Any:
         """Return the result of calling an `async def` function; see `call`."""
-        if self.region.runtime is None or True not in self.identity.fingerprints:
+        if self.region.runtime is None or (
+            True not in self.identity.fingerprints and call.has_objects
+        ):
             await self.prepare(call)
         runtime = self.region.runtime or self.region.bind()
         value = self._read_local(runtime, call)
@@ -231,8 +238,7 @@ class Memo:
     def _load(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         steps = load(self.region, runtime, self._build_request(runtime, call))
         if runtime is not None and self._settings.key is None:
-            arguments = zip(self.binder.kept, call.bound, strict=False)
-            self._misses.add(self.region, arguments)
+            self._misses.add(self.region, self.binder.kept, call.bound)
         return self._register_before(runtime, call, steps)
 
     def _register_before(

@@ -36,11 +36,7 @@ class MissWatch:
         self._misses = 0
         self._samples: list[dict[str, bytes]] = []
 
-    def add(
-        self,
-        region: Region,
-        named: Iterable[tuple[str, object]],
-    ) -> None:
+    def add(self, region: Region, names: Iterable[str], values: Iterable[Any]) -> None:
         """Count a call that may have to load. Threads may lose a count."""
         self._misses += 1
         if not MAX_MISSES - SAMPLES < self._misses <= MAX_MISSES:
@@ -49,7 +45,7 @@ class MissWatch:
         if any(counts[name] for name in ("near", "host", "peer", "unstored")):
             return
         sample: dict[str, bytes] = {}
-        for name, argument in named:
+        for name, argument in zip(names, values, strict=False):
             for path, part in islice(_list_parts(name, argument, 0), MAX_PARTS):
                 with suppress(MeshCacheError):  # It is long.
                     sample[path] = encode_key(part)

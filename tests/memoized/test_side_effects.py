@@ -9,11 +9,12 @@ from array import array
 from collections import OrderedDict, deque
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, wraps
 from uuid import UUID
 
 import pytest
 
+from meshcache.codec import readings
 from meshcache.config.capacity import DefaultTimeout
 from meshcache.memoized import suspensions
 from meshcache.testing import isolated, time_travel
@@ -82,6 +83,21 @@ def test_a_method_asks_self_for_its_key_once(cache, function, argument):
         cached(row, argument)
 
     assert [1] * 4 == [row.reads for row in rows]
+
+
+def test_a_hit_of_a_decorated_async_method_does_not_watch_self(cache, monkeypatch):
+    async def find(self):
+        return 1
+
+    @wraps(find)
+    async def decorated(*args):
+        return await find(*args)
+
+    cached = memoize(cache, decorated)
+    finish(cached(Row()))
+    monkeypatch.setattr(readings, "_read_parts", None)
+
+    assert 1 == finish(cached(Row()))
 
 
 @pytest.mark.parametrize("is_async", [False, True])
