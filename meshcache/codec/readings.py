@@ -74,7 +74,8 @@ class Reading(dict[int, tuple[object, object]]):
         """Yield each object that has changed since `close`, with its encoded token.
 
         That includes one with more parts or items than are watched. But one that has
-        lost an attribute, as an expired row has, is not asked again.
+        lost an attribute, as an expired row has, is asked again only if an attribute
+        that its `__cache_key__` names has another value.
         """
         for value, token, parts in self._watched or ():
             has_changed, has_expired = len(parts) >= MAX_WATCHED, False
@@ -91,8 +92,15 @@ class Reading(dict[int, tuple[object, object]]):
                 elif not has_changed:
                     is_same = all(map(is_, map(now.get, before), before.values()))
                     has_changed = not is_same or _has_unread_items(part)
-            if has_changed and not has_expired:
+            if has_changed and (not has_expired or _has_new_key_part(*parts[0])):
                 yield value, token
+
+
+def _has_new_key_part(value: object, before: _State) -> bool:
+    method = getattr(type(value), "__cache_key__", None)
+    code = getattr(getattr(method, "fget", method), "__code__", None)
+    now, names = _read_state(value), before.keys() & getattr(code, "co_names", ())
+    return any(now.get(name, before[name]) is not before[name] for name in names)
 
 
 def _has_unread_items(part: Any) -> bool:

@@ -161,6 +161,19 @@ def test_a_key_that_changes_behind_a_property_stores_nothing(cache, change):
     assert 2 == cached.cache_info().misses
 
 
+def test_a_key_that_changes_while_a_part_expires_stores_nothing(cache):
+    def move(visit):
+        visit.shop.row.commit()
+        visit.shop = Box("Rome")
+
+    cached = memoize(cache, move)
+    for shop in (Box("Oslo"), Box("Oslo")):
+        shop.row = Row()
+        cached(Visit(shop))
+
+    assert 2 == cached.cache_info().misses
+
+
 class History:
     def __init__(self, items):
         self.items = items
