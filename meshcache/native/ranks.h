@@ -4,6 +4,15 @@
 
 #include "segment.h"
 
+static int
+is_copy_at(const entries *self, uint32_t offset)
+{
+    const uint8_t *key = (const uint8_t *)"";
+    size_t length = entries_key_at(self, offset, &key);
+    uint64_t floor = load(self->floors + (hash_of(key, length) >> PARTITION_SHIFT));
+    return floor >= (LEAVING | BACKUP) && floor != UINT64_MAX;
+}
+
 static void
 rank_slots(const entries *self, double now, uint8_t *ranks)
 {
@@ -40,7 +49,8 @@ rank_slots(const entries *self, double now, uint8_t *ranks)
             worth = WORTH_RESERVED;
             subtract(budget, extent(meta));
         }
-        ranks[slot] = (uint8_t)(RANKS * worth + (seen.use >> RANK_SHIFT));
+        unsigned rank = is_copy_at(self, seen.offset) ? 0 : seen.use >> RANK_SHIFT;
+        ranks[slot] = (uint8_t)(RANKS * worth + rank);
     }
 }
 

@@ -31,11 +31,21 @@ from collections.abc import Mapping
 from itertools import compress, count
 from typing import Final
 
+from meshcache.hashing import partition_of
 from meshcache.store.accounts import CacheUse, Worth
 from meshcache.store.entries import Entries
-from meshcache.store.layout import MAIN, SMALL, WAYS, Ring, SharedHeader, Words
+from meshcache.store.layout import (
+    CLOSED,
+    COPY,
+    MAIN,
+    SMALL,
+    WAYS,
+    Ring,
+    SharedHeader,
+    Words,
+)
 from meshcache.store.policy import RANK_SHIFT, RANKS
-from meshcache.store.record import ACCOUNT_SHIFT, account_of, extent
+from meshcache.store.record import ACCOUNT_SHIFT, account_of, extent, hash_of
 
 _ROWS: Final = 256
 _DEFAULT_PART: Final = 16
@@ -102,7 +112,8 @@ def rank_slots(entries: Entries, now: float) -> bytes:
     """Return a byte for each slot: `RANKS` times its `Worth`, plus the rank of its use.
 
     Of a cache that exceeds its reservation, as many live entries as fit count as
-    reserved. This needs no lock.
+    reserved. A backup counts as unread, because its owner's checks would otherwise rank
+    it above this host's own entries. This needs no lock.
     """
     accounts, caches = entries.accounts, entries.accounts.sum_caches()
     unspent, worths, contested = read_reservations(entries), [], set()
@@ -116,6 +127,8 @@ def rank_slots(entries: Entries, now: float) -> bytes:
         worths.append(RANKS * worth)
     ranks, used = bytearray(entries.layout.slots), entries.index.count_sets() * WAYS
     offsets, uses, metas = entries.offsets[:used], entries.uses, entries.metas
+    is_copy = [COPY <= floor < CLOSED for floor in entries.shared.floors]
+    has_copies = any(is_copy)
     for slot in compress(count(), offsets):
         if not 0 < (offset := offsets[slot]) < entries.end:
             continue
@@ -125,5 +138,7 @@ def rank_slots(entries: Entries, now: float) -> bytes:
             if unspent.get(cache, 0) > 0 and entries.is_live_at(offset, now):
                 rank = RANKS * Worth.RESERVED
                 unspent[cache] -= extent(metas[offset])
-        ranks[slot] = rank + (uses[slot] >> RANK_SHIFT)
+        if not (has_copies and is_copy[partition_of(hash_of(entries.key_at(offset)))]):
+            rank += uses[slot] >> RANK_SHIFT
+        ranks[slot] = rank
     return bytes(ranks)

@@ -11,7 +11,7 @@ from threading import Event
 import pytest
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.hashing import PARTITIONS, key_hash
+from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.host.resize import resize_if_needed
 from meshcache.host.stores import open_store
 from meshcache.store.changes import DONE, Clock, apply_write
@@ -152,6 +152,23 @@ def test_a_smaller_store_keeps_the_best_entries_and_counts_the_others(path, capl
     assert None not in [read(place, key) for key in small + pages[::20]]
     (warning,) = caplog.records
     assert 500 < warning.args[0] == [read(place, key) for key in pages].count(None)
+    place.leave()
+
+
+def test_a_smaller_store_keeps_its_own_entries_before_backups(path):
+    place = opened(open_store(path, 4 * SIZE))
+    store, keys = place.store, [b"pages\0%d" % number for number in range(1000)]
+    own = [key for key in keys if partition_of(key_hash(key)) % 4 == 0]
+    for key in keys:
+        write(place, key, bytes(3000))
+    for partition in range(PARTITIONS):
+        store.shared.floors[partition] = STATE_BITS[State.BACKUP] * bool(partition % 4)
+    for key in {*keys} - {*own}:  # As when their owner asks which of them are missing.
+        assert store.get_any_state(key, 0) is not None
+    store.shared.processes[1] = SIZE
+    resize_if_needed(place)
+
+    assert (SIZE, 0) == (size_of(place), [read(place, key) for key in own].count(None))
     place.leave()
 
 
