@@ -9,7 +9,7 @@ send their loaded values to the backups themselves.
 
 A *node* is *idle* if it has seen no such change, and has had no unfinished work, for
 `IDLE_DELAY`. The checks that are only a safety net then run at every tenth heartbeat,
-and at each change of a member.
+and most of them at each change of a member.
 
 A late heartbeat ends neither state, or an overloaded node would have more to do. Nor
 does a worker or a job that comes or goes, because on a large site one always does.
@@ -67,6 +67,15 @@ class Stability:
         self._hosts: Mapping[int, int] = {}
         self._beats = 0
         self.skips_checks = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last heartbeat skipped its checks, and nothing is new since."""
+        return (
+            self.skips_checks
+            and self._context.now >= self._news_at + IDLE_DELAY
+            and self._hosts == self._manager.ownership.hosts()
+        )
 
     def record_change(self, member: Member) -> None:
         """Note that a member has changed."""

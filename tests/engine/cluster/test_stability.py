@@ -13,6 +13,7 @@ from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.stability import SAFETY_NET_BEATS
 from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.engine.engine import Engine
+from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.model import State
 from meshcache.store.layout import CLOSED, LEAVING_BIT
@@ -198,3 +199,26 @@ def test_an_idle_node_runs_its_safety_net_at_every_tenth_beat(world, monkeypatch
     mesh.simulator.advance(2 * SAFETY_NET_BEATS * HEARTBEAT_INTERVAL)
 
     assert [2] * len(HOSTS) == [*Counter(checks).values()]
+
+
+def test_an_idle_host_reviews_its_backups_when_a_host_leaves_but_not_a_worker(
+    world, monkeypatch
+):
+    polls, poll = [], BackupSender.poll
+    monkeypatch.setattr(BackupSender, "poll", lambda s: (polls.append(s), poll(s)))
+    mesh = make_idle_mesh(world)
+    worker = mesh.add_worker("host-2")
+    engine = mesh.simulator.seats[mesh.node_on("host-0")].machine
+    sender, stability = engine._replication.backups, engine._cluster.stability
+
+    def polls_after(event, seconds):
+        mesh.simulator.advance(IDLE_SECONDS)
+        while stability._beats % SAFETY_NET_BEATS != 1:
+            mesh.simulator.advance(0.01)
+        polls.clear()
+        event()
+        mesh.simulator.advance(seconds)
+        return sender in polls
+
+    assert not polls_after(lambda: mesh.stop_worker(worker), 5 * HEARTBEAT_INTERVAL)
+    assert polls_after(lambda: mesh.drain_host("host-2"), 0.05)
