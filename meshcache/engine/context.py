@@ -110,7 +110,7 @@ class Context:
 
     def send(self, member: Member, message: Data) -> None:
         """Send *message* to *member* on the data plane."""
-        self.out.append(Send(member.data_address, message))
+        self.out.append(Send(member.data_address, message, member.address))
 
     def reply(self, route: Route, message: Data) -> None:
         """Send *message* back along *route*."""

@@ -319,8 +319,8 @@ class Driver:
         self._due = None
         for effect in effects:
             match effect:
-                case Send(address, message):
-                    self._send(address, message)
+                case Send(address, message, control_address):
+                    self._send(address, message, control_address)
                 case Reply(route, message):
                     self._reply(route, message)
                 case Respond():
@@ -348,12 +348,12 @@ class Driver:
         elif type(ticket) is AsyncTicket:
             self._wakeups.add(ticket, outcome)
 
-    def _send(self, address: str, message: Message) -> None:
+    def _send(self, address: str, message: Message, control_address: str) -> None:
         frame = self._encode(message)
         if frame is not None:
             control = type(message) in _CONTROL
             plane = self._transport.control if control else self._transport.data
-            self._transport.send(address, frame, plane)
+            self._transport.send(address, frame, plane, control_address)
 
     def _reply(self, route: Route, message: Message) -> None:
         frame = self._encode(message)

@@ -199,7 +199,6 @@ class ClusterRunner(Runner):
             find_siblings=self._find_siblings,
             is_looking_up=lambda: self._discovery.is_looking_up,
         )
-        self._transport.find_control_address = self._engine.find_control_address
         self._engine.liveness.ask_port = self._ask_port
         self._engine.liveness.find_port_holder = self._transport.find_port_holder
         answers = self._engine.request_handler

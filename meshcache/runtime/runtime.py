@@ -478,11 +478,9 @@ class Runtime:
         """Send a pub/sub message to every other member, without acknowledgement."""
         published = Publish(channel, message)
         others = [m for m in self._members if m.node_id != self.me.node_id]
-        living = [m.data_address for m in others if m.state <= State.SUSPECT]
-        if living:
-            self._driver.post(
-                lambda _engine, _now: [Send(to, published) for to in living]
-            )
+        living = [m for m in others if m.state <= State.SUSPECT]
+        if sends := [Send(m.data_address, published, m.address) for m in living]:
+            self._driver.post(lambda _engine, _now: sends)
 
     def register(self, loader: Loader) -> None:
         """Let other nodes run *loader* in this process."""

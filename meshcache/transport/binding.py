@@ -118,14 +118,14 @@ _TIMEOUT: Final = 2.0
 
 
 def is_greeted(address: str) -> bool | None:
-    """Return whether a ZeroMQ socket answers; None if nothing listens. This blocks."""
+    """Return whether a ZeroMQ socket answers; None if nothing does. This blocks."""
     try:
         found = resolve_address(*parse(address))
         with closing(Socket(*found[:3])) as probe:
             probe.settimeout(_TIMEOUT)
             probe.connect(found[4])
             return probe.recv(1) == _SIGNATURE_START
-    except ConnectionRefusedError:
+    except (ConnectionRefusedError, TimeoutError):
         return None
     except (OSError, ValueError):
         return False

@@ -18,10 +18,14 @@ Route: TypeAlias = Hashable
 
 
 class Send(NamedTuple):
-    """Send *message* to the node listening at *address*."""
+    """Send *message* to the node listening at *address*.
+
+    A data address only names the link, which connects to the node's *control_address*.
+    """
 
     address: str
     message: Control | Data
+    control_address: str = ""
 
 
 class Reply(NamedTuple):

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import time
-from threading import Thread
+from threading import Event, Thread
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -18,8 +18,9 @@ from meshcache import Cache, Node
 from meshcache.cli.checks import list_broken_links
 from meshcache.engine.cluster import joining
 from meshcache.lifecycle import discovery
-from meshcache.transport import links
+from meshcache.transport import binding, links
 from meshcache.transport.binding import choose_wildcard, is_greeted
+from meshcache.wire.messages import KeysRead
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -103,6 +104,25 @@ def test_a_closed_data_port_is_reported_and_costs_no_timeouts(
         assert link.startswith("here cannot reach the data port")
 
 
+def test_a_host_is_reached_after_a_message_that_was_sent_while_it_was_gone(make_host):
+    """A callback may still send one just after its receiver was declared dead."""
+    seeds = []
+    node = make_host().start()
+    other = make_host(seeds=lambda: seeds, seed_interval=0.1).start()
+    sent = Event()
+
+    def send(engine, _now):
+        engine._context.send(other.me, KeysRead((1,)))
+        sent.set()
+        return [engine._context.out.pop()]
+
+    node._runtime._driver.post(send)
+    assert sent.wait(60)
+    seeds.append(node.me.address)
+
+    node.wait_ready(peers=1, timeout=20)
+
+
 def test_a_node_listens_on_the_family_that_it_advertises():
     assert "::" == choose_wildcard("0.0.0.0", "fd00::1")
 
@@ -118,6 +138,17 @@ def test_only_a_node_greets(make_host):
         closer.start()
         assert not is_greeted(f"127.0.0.1:{proxy.getsockname()[1]}")
         closer.join()
+
+
+def test_a_node_that_is_slow_to_greet_is_not_called_a_proxy(monkeypatch, caplog):
+    monkeypatch.setattr(binding, "_TIMEOUT", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as slow:
+        endpoint = "{}:{}".format(*slow.getsockname())
+        link = SimpleNamespace(endpoint=endpoint, established=False)
+
+        links._explain_refusal(link, has_secret=True)
+
+    assert "" == caplog.text
 
 
 def test_refusals_by_a_process_that_has_exited_are_not_reported(free_port, caplog):

@@ -835,14 +835,25 @@ def test_messages_and_requests_use_separate_ports(peer):
 
 def test_a_frame_for_a_data_address_uses_the_control_link_of_its_node(pair):
     ann, bob = pair
-    ann.transport.find_control_address = {bob.data: bob.control}.get
-    ann.send(bob.data, b"ask", "data")
+    ann.transport.send(bob.data, b"ask", ann.transport.data, bob.control)
     until(lambda: bob.arrived, ann, bob)
     bob.transport.reply(bob.arrived[0].route, b"answer")
     until(lambda: ann.arrived, ann, bob)
 
     assert (b"answer", bob.data, False) == ann.arrived[0]
     assert {bob.control} == ann.transport.addresses()
+
+
+def test_a_data_address_that_another_node_has_taken_gets_a_new_link(pair):
+    ann, bob = pair
+    former = f"127.0.0.1:{find_free_port()}"
+    ann.transport.send(bob.data, b"late", ann.transport.data, former)
+    until(lambda: bob.data in ann.lost, ann)
+
+    ann.transport.send(bob.data, b"ask", ann.transport.data, bob.control)
+
+    until(lambda: bob.arrived, ann, bob)
+    assert [b"ask"] == bob.frames()
 
 
 def test_a_data_port_in_use_is_skipped(peer):
