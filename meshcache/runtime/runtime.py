@@ -480,7 +480,7 @@ class Runtime:
         others = [m for m in self._members if m.node_id != self.me.node_id]
         living = [m for m in others if m.state <= State.SUSPECT]
         if sends := [Send(m.data_address, published, m.address) for m in living]:
-            self._driver.post(lambda _engine, _now: sends)
+            self._driver.post(lambda _engine, _now: [*sends])
 
     def register(self, loader: Loader) -> None:
         """Let other nodes run *loader* in this process."""
