@@ -32,7 +32,7 @@ from meshcache.codec.contents import (
     find_attribute_reader,
     find_state_reader,
 )
-from meshcache.codec.converters import list_dataclass_fields
+from meshcache.codec.converters import is_frozen_model, list_dataclass_fields
 from meshcache.codec.keys import (
     MAX_KEY_DEPTH,
     Detailed,
@@ -394,8 +394,8 @@ def _read_fields(value: Any) -> dict[str, Any]:
 @lru_cache(maxsize=256)
 def _list_frozen_fields(cls: Any) -> tuple[str, ...]:
     if hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_config"):
-        names = (*cls.model_fields, "__pydantic_extra__", "__pydantic_private__")
-        return names if cls.model_config.get("frozen") else ()
+        hidden = "__pydantic_extra__", "__pydantic_private__"
+        return (*cls.model_fields, *hidden) if is_frozen_model(cls) else ()
     is_frozen = getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
     return (is_frozen and list_dataclass_fields(cls)) or ()
 

@@ -246,6 +246,19 @@ def test_an_attribute_of_a_frozen_dataclass_counts_by_its_own_key():
     assert 2 == len({*map(encode_argument, reports)})
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_pydantic_dataclass_may_have_a_model_config(cache, is_frozen):
+    pydantic = pytest.importorskip("pydantic")
+
+    @pydantic.dataclasses.dataclass(frozen=is_frozen)
+    class Query:
+        __qualname__ = f"Query{is_frozen}"
+        model_config = pydantic.ConfigDict(extra="forbid")
+        text: str
+
+    check_separate(cache, lambda query: query.text, lambda: [Query("a"), Query("b")])
+
+
 def test_a_function_may_use_up_what_its_key_reads(cache):
     cached = memoize(cache, lambda file: file.close(), key=io.BytesIO.getvalue)
 
