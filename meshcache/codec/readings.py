@@ -67,7 +67,7 @@ class Reading(dict[int, tuple[object, object]]):
         if self._watched is None:
             self._watched = [
                 (value, encode(token, self), _read_parts(value))
-                for value, token in self.values()
+                for value, token in [*self.values()]  # Encoding may add to them.
             ]
 
     def list_changed(self) -> Iterator[tuple[object, object]]:

@@ -85,6 +85,19 @@ def test_a_method_asks_self_for_its_key_once(cache, function, argument):
     assert [1] * 4 == [row.reads for row in rows]
 
 
+class Repository:
+    @classmethod
+    def __cache_key__(cls):
+        return Row()
+
+
+def test_the_key_of_a_class_may_contain_an_object_with_a_key(cache):
+    cached = memoize(cache, lambda cls: 1)
+
+    assert (1, 1) == (cached(Repository), cached(Repository))
+    assert 1 == cached.cache_info().misses
+
+
 def test_a_hit_of_a_decorated_async_method_does_not_watch_self(cache, monkeypatch):
     async def find(self):
         return 1
