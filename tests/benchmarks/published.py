@@ -19,6 +19,9 @@ ROOT = Path(__file__).parents[2]
 LIGHT_SITE = (
     "bench_busiest_hour.py --together --caches backups redis --worker sync --page-ms 5"
 )
+RECYCLED_SITE = (
+    f"{LIGHT_SITE} --rates 120 --max-requests 1000 --warm-up 50 --seconds 220"
+)
 COMMANDS = {
     "hosts": "bench_hosts.py traffic --plot docs/images/write-share.svg",
     "shops": "../../demos/shops/run.py --seconds 3",
@@ -31,12 +34,13 @@ COMMANDS = {
     "ordinary_load": f"{LIGHT_SITE} --cores 1 --rates 20 20 20 --round-trip-ms 0.5"
     " --warm-up 15 --seconds 20",
     "lasting_workers": f"{LIGHT_SITE} --rates 120 120 120 --warm-up 15 --seconds 15",
-    "recycled_workers": f"{LIGHT_SITE} --rates 120 --max-requests 1000"
-    " --warm-up 50 --seconds 220",
+    "recycled_workers": RECYCLED_SITE,
+    "master_imports": f"{RECYCLED_SITE} --master-imports",
     "client_side": "bench_client_side.py --seconds 2.5",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
     "failing_host": "bench_failing_host.py",
+    "deploy": "bench_deploy.py",
     "gossip": "bench_gossip.py",
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
