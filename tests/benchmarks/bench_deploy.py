@@ -219,6 +219,7 @@ def measure(hosts: int, options: argparse.Namespace) -> dict[str, float]:
         cluster.settle()
         if "workers" in options.only:
             row |= measure_workers(cluster, options)
+            print(f"{hosts} hosts, so far: {row}", file=sys.stderr)  # A deploy is long.
         if "deploy" in options.only:
             row |= measure_deploy(cluster)
         for worker in cluster.hosts.values():  # None reports another's death.
