@@ -70,12 +70,8 @@ class Stability:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the last heartbeat skipped its checks, and nothing is new since."""
-        return (
-            self.skips_checks
-            and self._context.now >= self._news_at + IDLE_DELAY
-            and self._hosts == self._manager.ownership.hosts()
-        )
+        """Whether the last heartbeat skipped its checks, and saw the present hosts."""
+        return self.skips_checks and self._hosts == self._manager.ownership.hosts()
 
     def record_change(self, member: Member) -> None:
         """Note that a member has changed."""

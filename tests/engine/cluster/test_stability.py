@@ -201,7 +201,7 @@ def test_an_idle_node_runs_its_safety_net_at_every_tenth_beat(world, monkeypatch
     assert [2] * len(HOSTS) == [*Counter(checks).values()]
 
 
-def test_an_idle_host_reviews_its_backups_when_a_host_leaves_but_not_a_worker(
+def test_an_idle_host_reviews_its_backups_when_hosts_change_but_not_workers(
     world, monkeypatch
 ):
     polls, poll = [], BackupSender.poll
@@ -222,3 +222,4 @@ def test_an_idle_host_reviews_its_backups_when_a_host_leaves_but_not_a_worker(
 
     assert not polls_after(lambda: mesh.stop_worker(worker), 5 * HEARTBEAT_INTERVAL)
     assert polls_after(lambda: mesh.drain_host("host-2"), 0.05)
+    assert polls_after(lambda: mesh.add_worker("host-3"), 0.05)
