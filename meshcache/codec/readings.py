@@ -108,7 +108,10 @@ def _has_unread_items(part: Any) -> bool:
     if (cls := type(part)) in _CONTAINERS:
         return len(part) > MAX_ITEMS
     if issubclass(cls, tuple):
-        return not _SCALARS.issuperset(map(type, tuple.__iter__(part)))
+        try:
+            return not _SCALARS.issuperset(map(type, tuple.__iter__(part)))
+        except TypeError:  # The class of an item is unhashable.
+            return True
     return hasattr(cls, "__setitem__") or issubclass(cls, set)
 
 
@@ -117,6 +120,8 @@ def _read_parts(value: object) -> list[tuple[object, _State]]:
     parts, seen = [(value, _read_state(value))], {id(value)}
     for _, state in parts:
         for item in state.values():
+            if type(type(item)).__hash__ is None:  # It counts as too much to watch.
+                return parts[:1] * MAX_WATCHED
             if type(item) not in _SCALARS and id(item) not in seen:
                 seen.add(id(item))
                 if not issubclass(type(item), _CODE):

@@ -187,6 +187,23 @@ def test_a_key_that_changes_while_a_part_expires_stores_nothing(cache):
     assert 2 == cached.cache_info().misses
 
 
+@pytest.mark.parametrize("wrap", [lambda part: part, lambda part: (part,)])
+def test_an_object_may_have_a_part_whose_class_is_unhashable(cache, wrap):
+    class Comparable(type):
+        __hash__ = None
+
+    def rename(chat, name):
+        part.name = name
+
+    part, chat = Comparable("Part", (), {})(), Chat(lambda _turns: part.name)
+    chat.part, cached = wrap(part), memoize(cache, rename)
+    for name in ("same", "same", "other", "other"):
+        part.name = "same"
+        cached(chat, name)
+
+    assert (1, 3) == cached.cache_info()[:2]
+
+
 class History:
     def __init__(self, items):
         self.items = items
