@@ -114,15 +114,14 @@ _DOCUMENTATION_ADDRESSES: Final = {
 # signature of ZMTP, which a proxy without a route or another program does not.
 
 _SIGNATURE_START: Final = b"\xff"
-_TIMEOUT: Final = 2.0
 
 
-def is_greeted(address: str) -> bool | None:
+def is_greeted(address: str, timeout: float = 2.0) -> bool | None:
     """Return whether a ZeroMQ socket answers; None if nothing does. This blocks."""
     try:
         found = resolve_address(*parse(address))
         with closing(Socket(*found[:3])) as probe:
-            probe.settimeout(_TIMEOUT)
+            probe.settimeout(timeout)
             probe.connect(found[4])
             return probe.recv(1) == _SIGNATURE_START
     except (ConnectionRefusedError, TimeoutError):

@@ -264,21 +264,21 @@ def _count_refusal(link: Link, sockets: Sockets) -> None:
     link.refusals += 1
     timeouts = (monotonic() - link.checked_at) / sockets.handshake_timeout
     if link.refusals > 1 + timeouts and not (link.established or link.is_explained):
-        link.is_explained, has_secret = True, sockets.has_secret
-        start_thread("refusal", partial(_explain_refusal, link, has_secret=has_secret))
+        link.is_explained = True
+        start_thread("refusal", partial(_explain_refusal, link, sockets))
 
 
-def _explain_refusal(link: Link, *, has_secret: bool) -> None:
-    greets = is_greeted(endpoint := link.endpoint)
+def _explain_refusal(link: Link, sockets: Sockets) -> None:
+    greets = is_greeted(endpoint := link.endpoint, sockets.handshake_timeout)
     if greets is None or link.established:
-        return  # A process was exiting or starting there.
-    if greets:
+        link.is_explained = False  # A process was exiting, starting or slow there.
+    elif greets:
         _log.warning(
             "%s refused the handshake: it has another secret or cluster name%s; give "
             "all hosts the same secret and cluster name",
             endpoint,
             ", or a release with wire protocol 1"
-            if has_secret
+            if sockets.has_secret
             else ", and MESHCACHE_SECRET is not set here",
         )
     else:

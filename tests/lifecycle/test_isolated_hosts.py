@@ -18,7 +18,7 @@ from meshcache import Cache, Node
 from meshcache.cli.checks import list_broken_links
 from meshcache.engine.cluster import joining
 from meshcache.lifecycle import discovery
-from meshcache.transport import binding, links
+from meshcache.transport import links
 from meshcache.transport.binding import choose_wildcard, is_greeted
 from meshcache.wire.messages import KeysRead
 
@@ -140,21 +140,24 @@ def test_only_a_node_greets(make_host):
         closer.join()
 
 
-def test_a_node_that_is_slow_to_greet_is_not_called_a_proxy(monkeypatch, caplog):
-    monkeypatch.setattr(binding, "_TIMEOUT", 0.05)
+def explain_refusal(port, handshake_timeout=5.0):
+    link = SimpleNamespace(
+        endpoint=f"127.0.0.1:{port}", established=False, is_explained=True
+    )
+    sockets = SimpleNamespace(has_secret=True, handshake_timeout=handshake_timeout)
+    links._explain_refusal(link, sockets)
+    return link
+
+
+def test_a_node_that_is_slow_to_greet_is_not_called_a_proxy_but_asked_again(caplog):
     with socket.create_server(("127.0.0.1", 0)) as slow:
-        endpoint = "{}:{}".format(*slow.getsockname())
-        link = SimpleNamespace(endpoint=endpoint, established=False)
+        link = explain_refusal(slow.getsockname()[1], handshake_timeout=0.05)
 
-        links._explain_refusal(link, has_secret=True)
-
-    assert "" == caplog.text
+    assert ("", False) == (caplog.text, link.is_explained)
 
 
 def test_refusals_by_a_process_that_has_exited_are_not_reported(free_port, caplog):
-    link = SimpleNamespace(endpoint=f"127.0.0.1:{free_port()}", established=False)
-
-    links._explain_refusal(link, has_secret=True)
+    explain_refusal(free_port())
 
     assert "" == caplog.text
 
