@@ -1,4 +1,5 @@
-"""gunicorn reads this file in its master, so each worker inherits the import."""
+"""gunicorn reads this file in its master, so each worker inherits the imports."""
 
 import meshcache.apps
-import meshcache.integrations.django  # noqa: F401
+import meshcache.integrations.django
+import meshcache.preload  # noqa: F401

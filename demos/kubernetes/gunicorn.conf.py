@@ -1,3 +1,3 @@
-"""gunicorn reads this file in its master, so each worker inherits the import."""
+"""gunicorn reads this file in its master, so each worker inherits the imports."""
 
-import meshcache  # noqa: F401
+import meshcache.preload  # noqa: F401

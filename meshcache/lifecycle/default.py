@@ -126,14 +126,14 @@ def start(**settings: Unpack[Keywords]) -> Lifecycle:
 def start_with_worker() -> None:
     """Have the default node start once this process, or each of its workers, serves."""
     if not _default.has_caches and is_preloading():
-        _derive_keys()
+        derive_keys()
     _default.has_caches = True
     if not watcher.is_running:
         watch_server(_start_when_serving, is_forked=False)
 
 
 @hide_locals
-def _derive_keys() -> None:
+def derive_keys() -> None:
     """Run scrypt once for all workers, which inherit its results.
 
     Reading the other settings would log their one-time warnings too early: the

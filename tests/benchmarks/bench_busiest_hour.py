@@ -85,6 +85,8 @@ CACHES = {
     "redis": ("Redis", "#555"),
 }
 WORKER_KINDS = "sync", "threads", "gevent", "asyncio"
+OUR_IMPORTS = "meshcache.preload, meshcache.apps, meshcache.integrations.django"
+REDIS_IMPORTS = "django_redis.cache, django_redis.client"
 MAX_OPEN_REQUESTS = 50
 FRAGMENTS_PER_PAGE = 7
 NEW_FRAGMENT_SHARE = 0.05
@@ -181,10 +183,10 @@ class LimitedSite(Site):
                 server.append(f"--max-requests={requests}")
                 server.append(f"--max-requests-jitter={int(JITTER_SHARE * requests)}")
             if self._options.master_imports:
-                library = "redis" if self._cache == "redis" else "meshcache"
+                imports = REDIS_IMPORTS if self._cache == "redis" else OUR_IMPORTS
                 config = self.lab.folder / "gunicorn.conf.py"
                 if not config.exists():  # An earlier host may be reading it.
-                    config.write_text(f"import {library}\n")
+                    config.write_text(f"import {imports}\n")
                 server.append(f"--config={config}")
         return [sys.executable, "-m", *server, f"--workers={WORKERS}"]
 

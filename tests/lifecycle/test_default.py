@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
+from uuid import uuid4
 
 import pytest
 
@@ -242,3 +245,29 @@ def test_an_early_node_is_replaced_if_a_default_is_then_set_explicitly(settings)
     early = _default.provisional = meshcache.Node()
 
     assert (meshcache.start(**settings) is early) == (not settings)
+
+
+PRELOADING_MASTER = """
+import os, meshcache.preload
+from meshcache.transport.keys import derive_key
+
+for secret in os.environ["MESHCACHE_SECRET"], "a rotated secret of enough bytes":
+    if not os.fork():
+        os.environ["MESHCACHE_SECRET"], before = secret, derive_key.cache_info().misses
+        is_added = meshcache.Cache("c").add("key", 1)
+        print(is_added, derive_key.cache_info().misses - before, flush=True)
+        meshcache.stop()
+        os._exit(0)
+    os.wait()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_worker_inherits_its_masters_key_unless_the_secret_has_changed(cluster):
+    settings = {"MESHCACHE_CLUSTER": cluster, "MESHCACHE_SECRET": uuid4().hex}
+    command = [sys.executable, "-c", PRELOADING_MASTER]
+
+    output = subprocess.check_output(command, env=os.environ | settings, text=True)
+
+    assert ["True 0", "True 1"] == output.splitlines()
