@@ -136,6 +136,7 @@ unpack_array(unpack_state *state, uint64_t size)
     return made;
 }
 
+#ifndef Py_GIL_DISABLED
 /* The short ASCII str that comes next, one object for all that are equal; NULL without
  * an error if something else does. */
 static PyObject *
@@ -165,6 +166,7 @@ unpack_name(unpack_state *state)
     state->at += 1 + size;
     return Py_NewRef(name);
 }
+#endif
 
 static PyObject *
 unpack_key(unpack_state *state)
