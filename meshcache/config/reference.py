@@ -97,8 +97,8 @@ def _render_table(names: Iterable[str], *, has_advice: bool) -> Iterator[str]:
     for name in names:
         setting = Setting.of(Config.__dataclass_fields__[name])
         text = f"{setting.meaning} {setting.choose}" if has_advice else setting.meaning
-        both = f"`MESHCACHE_{name.upper()}`<br>`{name}`"
-        yield f"| {both} | {default(name)} | {setting.bound} | {text} |"
+        text = f"`MESHCACHE_{name.upper()}`<br>{text}"
+        yield f"| `{name}` | {default(name)} | {setting.bound} | {text} |"
     yield ""
 
 

@@ -27,8 +27,8 @@ def test_the_page_has_a_row_for_each_setting():
     rows = [line for line in reference().splitlines() if line.count(" | ") == 3]
 
     for spec in fields(Config):
-        start = f"| `MESHCACHE_{spec.name.upper()}`<br>`{spec.name}` |"
-        assert 1 == sum(row.startswith(start) for row in rows)
+        (row,) = (row for row in rows if row.startswith(f"| `{spec.name}` |"))
+        assert f"| `MESHCACHE_{spec.name.upper()}`<br>" in row
 
 
 @pytest.mark.slow
@@ -57,7 +57,7 @@ def test_each_default_is_what_a_running_node_uses(monkeypatch, tmp_path):
     for variable in [name for name in os.environ if name.startswith("MESHCACHE_")]:
         monkeypatch.delenv(variable)
     rows = (line.split(" | ") for line in reference().splitlines())
-    printed = {row[0].split("`")[-2]: row[1] for row in rows if "<br>" in row[0]}
+    printed = {row[0].split("`")[-2]: row[1] for row in rows if "<br>" in row[-1]}
     # The one setting that keeps this node away from a real cluster named "default".
     assert meshcache.Node().config.runtime_dir is None
     del printed["runtime_dir"]
