@@ -95,6 +95,9 @@ def test_a_preloading_master_survives_a_secret_that_is_not_text(monkeypatch):
     create_cache_in("gunicorn.arbiter", monkeypatch)
 
     assert 0 == derive_key.cache_info().currsize
+    with pytest.raises(ConfigError, match="not UTF-8") as caught:
+        meshcache.start()
+    assert "stray" not in repr(caught.value)
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
