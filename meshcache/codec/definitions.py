@@ -15,6 +15,7 @@ request, or in another process, is the same argument. There are two digests:
 from __future__ import annotations
 
 import copyreg
+import dataclasses
 import os
 import re
 import sys
@@ -68,6 +69,10 @@ _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
     staticmethod: ("__func__",),
 }
 """The state of the objects that cannot be pickled."""
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, ForwardRef, get_annotations
+
+    _ATTRIBUTES[ForwardRef] = "__forward_arg__", "__extra_names__"
 
 _DATA_PACKAGES: Final = sys.stdlib_module_names | {
     *("annotated_types", "attr", "attrs", "numpy", "pydantic", "pydantic_core"),
@@ -76,6 +81,8 @@ _DATA_PACKAGES: Final = sys.stdlib_module_names | {
 """The packages whose objects give their state to `pickle` without side effects."""
 _CLASS_STATEMENT: Final = re.compile(r"^[ \t]*class[ \t]+(\w+)", re.MULTILINE)
 _ASSIGNMENT: Final = re.compile(r"^(\w+)(?::[^=\n]*)? *= ", re.MULTILINE)
+_NO_TYPE: Final = getattr(dataclasses, "_ANY_MARKER", object())
+"""What `make_dataclass` keeps for a field without a type, since Python 3.14."""
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+>")
 
 _first_classes: Final[dict[str, type[Any]]] = {}
@@ -181,7 +188,7 @@ class _Reader:
 
     def _list_parts(self, value: Any) -> list[Any]:
         cls = type(value)
-        if cls is object:
+        if cls is object and value is not _NO_TYPE:
             raise ValueError("a bare object has nothing to compare")
         if cls in {tuple, list, set, frozenset}:
             return [*value]
@@ -252,6 +259,8 @@ class _DataReader(_Reader):
             and not k.startswith(("__firstlineno__", "__annotations_cache__"))
             and (k != "__annotations__" or v)
         }
+        if sys.version_info >= (3, 14) and is_schema(cls):  # They are not in `vars`.
+            own["__annotations__"] = get_annotations(cls, format=Format.FORWARDREF)
         return [name, type(cls), cls.__bases__, own]
 
 
@@ -311,10 +320,12 @@ def _list_function_parts(function: FunctionType) -> list[Any]:
     module = sys.modules.get(scope.get("__name__", ""))
     # The globals of a module belong to the release, but those of `exec` do not.
     names = () if getattr(module, "__dict__", None) is scope else _list_names(code)
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
     return [
         *(function.__module__, function.__qualname__, function.__doc__, code),
         *(function.__defaults__, function.__kwdefaults__, vars(function)),
-        [cell.cell_contents for cell in function.__closure__ or ()],
+        # Deferred annotations close over all of their class, also its derived parts.
+        [cell.cell_contents for name, cell in cells if name != "__classdict__"],
         {name: scope[name] for name in names if name in scope},
     ]
 

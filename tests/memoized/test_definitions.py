@@ -161,6 +161,40 @@ def test_a_model_that_a_module_builds_from_data_has_its_own_results(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("base", ["TypedDict", "NamedTuple"])
+def test_an_annotation_that_a_module_builds_from_data_counts(cache, restart, base):
+    source = f"""
+from typing import Literal, {base}
+class Answer({base}):
+    kind: Literal[DATA]
+"""
+    cached = memoize(cache, lambda cls: str(cls.__annotations__))
+
+    answers = [cached(restart(source, kind).Answer) for kind in "aba"]
+
+    assert answers[0] == answers[2] != answers[1]
+    assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+@pytest.mark.parametrize("data", [None, 1], ids=["notebook", "file"])
+def test_a_class_that_refers_to_itself_keeps_its_results(cache, restart, data):
+    source = """
+import dataclasses, os
+STARTED = os.urandom(8)
+@dataclasses.dataclass
+class Tree:
+    children: list[Tree]
+"""
+    cached = memoize(cache, lambda cls: 1)
+    for _ in range(2):
+        cached(restart(source, data).Tree)
+
+    assert 1 == cached.cache_info().misses
+
+
+@pytest.mark.slow
 def test_the_data_in_a_class_statement_counts_but_not_its_objects(cache, restart):
     source = """
 import dataclasses, threading
