@@ -7,7 +7,9 @@ file left in a value are errors: either guess could put a node into another clus
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final
 
@@ -42,6 +44,7 @@ CACHE_OPTIONS: Final = frozenset(
 """The options of a cache that are not also settings. A test keeps them in step."""
 
 _log = Logger("meshcache.config", defer=True)
+_warns_of_notes: Final = ContextVar("meshcache.config.notes", default=True)
 
 
 def read_variable(environ: Mapping[str, str], setting: str) -> str | None:
@@ -80,7 +83,7 @@ def check_text(subject: str, text: str) -> None:
     for pattern, problem in _LEFTOVERS.items():
         if re.search(pattern, text):
             raise ConfigError(f"{subject} {problem}")
-    if "\n" not in text and _POSSIBLE_NOTE.search(text):
+    if "\n" not in text and _POSSIBLE_NOTE.search(text) and _warns_of_notes.get():
         _warn_of_note(subject)
 
 
@@ -88,6 +91,16 @@ def check_lines(source: str, text: str) -> None:
     """Run `check_text` on each line of a file or a variable."""
     for number, line in enumerate(text.split("\n"), 1):
         check_text(f"{source}: line {number}", line.strip())
+
+
+@contextmanager
+def ignore_notes() -> Iterator[None]:
+    """Leave the one-time warning of `check_text` to a read after this `with` block."""
+    token = _warns_of_notes.set(False)
+    try:
+        yield
+    finally:
+        _warns_of_notes.reset(token)
 
 
 @lru_cache(maxsize=64)
