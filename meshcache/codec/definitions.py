@@ -8,8 +8,9 @@ request, or in another process, is the same argument. There are two digests:
   covers it, so if a part cannot be read, the digest is random, and the class shares
   results with no other.
 - `read_definition` is for any class. It covers the data that went into it, and runs no
-  code of the application's. It leaves the code in the project's files to the release,
-  and with it the objects that it cannot read, such as a lock or a query.
+  code of the application's but annotations that Python has deferred. It leaves the code
+  in the project's files to the release, and with it the objects that it cannot read,
+  such as a lock or a query.
 """
 
 from __future__ import annotations
@@ -55,9 +56,12 @@ _DERIVED: Final = frozenset(
         *("__pydantic_serializer__", "__pydantic_setattr_handlers__"),
         *("__pydantic_validator__", "__signature__", "__slotnames__"),
         *("_abc_impl", "_value2member_map_"),
+        *("__annotate__", "__annotate_func__", "__annotations_cache__"),
+        "__classdictcell__",
     }
 )
-"""The attributes that libraries compute from the rest of a class."""
+"""The attributes that libraries compute from the rest of a class, and those behind
+`_read_deferred_annotations`."""
 _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
     CodeType: ("co_code", "co_consts", "co_names", "co_varnames", "co_exceptiontable"),
     GetSetDescriptorType: ("__name__",),
@@ -208,7 +212,7 @@ class _Reader:
         if not is_python_class(cls) or (is_named and _find_first(cls, name) is cls):
             return [name]
         own = {k: v for k, v in sorted(vars(cls).items()) if k not in _DERIVED}
-        return [name, type(cls), cls.__bases__, own]
+        return [name, type(cls), cls.__bases__, own | _read_deferred_annotations(cls)]
 
 
 @final
@@ -256,12 +260,19 @@ class _DataReader(_Reader):
             # A private attribute is mostly a cache, and Python adds some on first use.
             if (k[:1] != "_" or k[-1] == "_")
             and k not in _DERIVED
-            and not k.startswith(("__firstlineno__", "__annotations_cache__"))
+            and k != "__firstlineno__"
             and (k != "__annotations__" or v)
         }
-        if sys.version_info >= (3, 14) and is_schema(cls):  # They are not in `vars`.
-            own["__annotations__"] = get_annotations(cls, format=Format.FORWARDREF)
+        if is_schema(cls) or not _has_statement(cls):
+            own |= _read_deferred_annotations(cls)
         return [name, type(cls), cls.__bases__, own]
+
+
+def _read_deferred_annotations(cls: type[Any]) -> dict[str, Any]:
+    """Return the attribute that a class has had in its `vars` before Python 3.14."""
+    if sys.version_info >= (3, 14):
+        return {"__annotations__": get_annotations(cls, format=Format.FORWARDREF)}
+    return {}
 
 
 def _is_data(cls: type[Any]) -> bool:
@@ -320,12 +331,10 @@ def _list_function_parts(function: FunctionType) -> list[Any]:
     module = sys.modules.get(scope.get("__name__", ""))
     # The globals of a module belong to the release, but those of `exec` do not.
     names = () if getattr(module, "__dict__", None) is scope else _list_names(code)
-    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
     return [
         *(function.__module__, function.__qualname__, function.__doc__, code),
         *(function.__defaults__, function.__kwdefaults__, vars(function)),
-        # Deferred annotations close over all of their class, also its derived parts.
-        [cell.cell_contents for name, cell in cells if name != "__classdict__"],
+        [cell.cell_contents for cell in function.__closure__ or ()],
         {name: scope[name] for name in names if name in scope},
     ]
 
@@ -343,6 +352,8 @@ def _list_object_parts(value: Any) -> list[Any]:
         return [cls, {k: v for k, v in vars(value).items() if k != "_inverted_"}]
     if get_class_name(cls) == "pydantic._internal._decorators:Decorator":
         return [value.cls_var_name, value.func, value.info]  # The rest has an address.
+    if cls.__name__ == "TypeAliasType" and not is_library_class(value):
+        return [value.__name__, value.__value__]  # Its pickle has only the name.
     reduce = copyreg.dispatch_table.get(cls)
     reduced: Any = reduce(value) if reduce else value.__reduce_ex__(4)
     if isinstance(reduced, str):  # The name of a global, if it really is one.

@@ -176,6 +176,37 @@ class Answer({base}):
     assert 2 == cached.cache_info().misses
 
 
+ANNOTATED = {
+    "plain": "class Answer:\n    kind: Literal[KIND]",
+    "abstract": "class Answer(abc.ABC):\n    kind: Literal[KIND]",
+    "typed dict": "class Answer(TypedDict):\n    kind: Literal[KIND]",
+    "named tuple": "class Answer(NamedTuple):\n    kind: Literal[KIND]",
+    "alias": "Kind = TypeAliasType('Kind', Literal[KIND])\n"
+    "class Answer(BaseModel):\n    kind: Kind\n    further: JsonValue",
+}
+NOTEBOOK = """
+import abc
+from typing import Literal, NamedTuple, TypedDict
+from pydantic import BaseModel, JsonValue
+from typing_extensions import TypeAliasType
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cell", ANNOTATED.values(), ids=ANNOTATED)
+def test_a_cell_that_runs_again_counts_by_its_annotations(cache, restart, cell):
+    def read_kind(cls):
+        hint = cls.__annotations__["kind"]
+        return getattr(hint, "__value__", hint).__args__[0]
+
+    notebook, cached, answers = restart(NOTEBOOK), memoize(cache, read_kind), []
+    for notebook.KIND in "aabab":
+        exec(compile(cell, "cell", "exec", dont_inherit=True), vars(notebook))
+        answers.append(cached(notebook.Answer))
+
+    assert ([*"aabab"], 2) == (answers, cached.cache_info().misses)
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
 @pytest.mark.parametrize("data", [None, 1], ids=["notebook", "file"])
