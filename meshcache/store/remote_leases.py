@@ -51,7 +51,7 @@ def expire_lease(store: Store, lease: LoadLease, hashed: int) -> None:
 
 
 def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[LoadLease, int]]:
-    """Yield the leases of a member, each with a hash that selects its segment."""
+    """Yield the leases of a member, each with its key's hash."""
     for lease, hashed, _ in _find(store, Row.CALLER, _member(caller)):
         yield lease, hashed
 
@@ -59,7 +59,7 @@ def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[LoadLease,
 def list_request_leases(
     store: Store, route: Hashable, number: int
 ) -> Iterator[tuple[LoadLease, int]]:
-    """Yield the leases granted for one request, each with a hash for its segment."""
+    """Yield the leases granted for one request, each with its key's hash."""
     for lease, hashed, holder in _find(store, Row.REQUEST, _request(route, number)):
         if holder == store.me:
             yield lease, hashed
@@ -92,8 +92,10 @@ def _find(store: Store, word: int, value: int) -> Iterator[tuple[LoadLease, int,
             # token. If it changes later than that, the old token ends nothing.
             at = row * ROW_WORDS
             if (token := rows[at + Row.TOKEN]) and rows[at + word] == value:
-                holder = rows[at + Row.HOLDER]
-                yield LoadLease(row, token, 0), number << store.shift, holder
+                # Waiters look for the outcome by the key's hash. A write erases that
+                # from the row, and then any hash of the segment will do.
+                hashed = rows[at + Row.KEY] or number << store.shift
+                yield LoadLease(row, token, 0), hashed, rows[at + Row.HOLDER]
 
 
 def _member(caller: bytes) -> int:

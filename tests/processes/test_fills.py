@@ -275,6 +275,26 @@ def test_one_waiter_takes_over_from_a_killed_leader(mortal, way, place):
     assert after < f.killed[leader.pid] + f.first
 
 
+@pytest.mark.release
+def test_one_waiter_takes_over_from_a_frozen_host(mortal):
+    """Its connections stay open, and its own callers are the newest waiters."""
+    f = mortal("closure", "returns", 50)
+    frozen = [m for m in f.members if m.ask("owns", f.flight) == "far"]
+    f.lead(frozen[0], "thread")
+    f.members = [member for member in f.members if member not in frozen]
+    f.ask()
+    for member in frozen:
+        member.ask("ask", f.flight, EACH, EACH)
+    f.eventually(lambda: f.count("asks") == CALLERS + 1)
+    time.sleep(1)  # A caller writes that it asks before it does.
+    with frozen[0].stopped(), frozen[1].stopped():
+        outcomes = f.landed()
+        loads = f.loads()
+
+    assert {f.value(1): CALLERS // 2} == values(outcomes)
+    assert 2 == len(loads)
+
+
 @pytest.mark.parametrize(
     "way", ["closure", pytest.param("owner", marks=pytest.mark.release)]
 )

@@ -37,9 +37,7 @@ def take(store, key):
 
 
 def tokens(found):
-    return {
-        (hashed >> SEGMENT_SHIFT, lease.row, lease.token) for lease, hashed in found
-    }
+    return {(hashed, lease.row, lease.token) for lease, hashed in found}
 
 
 def test_leases_are_listed_by_member_and_by_request(store):
@@ -54,6 +52,18 @@ def test_leases_are_listed_by_member_and_by_request(store):
     assert set().union(*both[1:15:2]) == tokens(list_member_leases(store, OTHER))
     assert both[4] | both[5] == tokens(list_request_leases(store, b"route", 2))
     assert set() == tokens(list_request_leases(store, b"else", 2))
+
+
+def test_a_lease_is_listed_in_its_segment_after_its_key_was_written(store):
+    for key in KEYS:
+        hashed, lease = take(store, key)
+        record_holder(store, hashed, lease, ONE, b"route", 1)
+        list(store.write(key, hashed, None, 0.0, monotonic(), time_ns()))
+    for lease, hashed in [*list_member_leases(store, ONE)]:
+        assert not store.has_load_ended(lease, hashed)
+        list(store.finish(lease, b"", hashed, None, 0.0, monotonic(), time_ns(), None))
+
+    assert set() == tokens(list_member_leases(store, ONE))
 
 
 def test_an_ended_lease_is_not_listed(store):

@@ -148,18 +148,26 @@ class LoadServer:
             self._waiting.pop(request, None)
 
     def drop_member(self, node_id: NodeId) -> None:
-        """Release the leases of a member that is gone."""
+        """Release the leases of a member that is gone, and drop its waiting requests.
+
+        Otherwise one of those would get the next lease, and the connection to a silent
+        host does not close. If the member lives, the empty reply makes it ask again.
+        """
+        for request in [r for r in self._waiting if r.spec.lease.caller == node_id]:
+            del self._waiting[request]
+            self._reply(request)
         self.leases.release(list_member_leases(self._store, node_id))
 
     def release_after_pause(self) -> None:
         """Release other hosts' leases, which they could not end during a pause."""
         if self._context.now >= self._store.shared.trusted_until:
             for peer in self._cluster.peers:
-                self.drop_member(peer.member.node_id)
+                node_id = peer.member.node_id
+                self.leases.release(list_member_leases(self._store, node_id))
 
-    def _reply(self, request: _Request, item: ReplyItem) -> None:
+    def _reply(self, request: _Request, *items: ReplyItem) -> None:
         if self._open.pop((request.route, request.number), None):
-            self._context.respond(request.route, request.number, [item])
+            self._context.respond(request.route, request.number, items)
 
     # --- leases ------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import pytest
 
 from meshcache.hashing import key_hash, partition_of
 from meshcache.store.layout import ARRIVING_BIT
+from meshcache.store.outcomes import MAX_AWAITED_LOADS
 from meshcache.wire.messages import Verb
 from meshcache.wire.requests import LOAD, READ_WAIT, WRITE_WAIT
 
@@ -39,6 +40,36 @@ def start_waiter(mesh):
 def test_a_waiter_moves_to_a_sibling_when_its_upstream_dies(mesh):
     waiter = start_waiter(mesh)
     mesh.simulator.crash(find_upstream(mesh, 2).index)
+    mesh.simulator.advance(2.5)
+
+    assert (waiter, mesh.loads[mesh.key]) == ([b"first"], 1)
+
+
+@pytest.mark.parametrize("silent", [False, True])
+@pytest.mark.parametrize("workers", [1, 2])
+def test_one_waiter_takes_over_from_a_dead_host_with_waiters_of_its_own(
+    world, workers, silent
+):
+    mesh = world()
+    mesh.start(3 * workers, hosts=3)
+    key = mesh.key_on("host-1")
+    mesh.begin(0, mesh.load, key, lambda: b"first", 20.0)
+    mesh.simulator.advance(0.1)
+    waiters = [mesh.begin(2, mesh.load, key, lambda: b"next", 1.0) for _ in range(4)]
+    for _ in range(2 * MAX_AWAITED_LOADS):  # The newest waiters are first in line.
+        mesh.simulator.advance(0.1)
+        mesh.begin(0, mesh.load, key, lambda: b"never", 20.0)
+    mesh.simulator.advance(0.1)
+    mesh.stop_host("host-0", silent=silent)
+    mesh.simulator.advance(15.0)
+
+    assert (waiters, mesh.loads[key]) == ([[b"next"]] * 4, 2)
+
+
+def test_a_waiter_goes_on_waiting_when_only_its_link_has_broken(mesh):
+    waiter = start_waiter(mesh)
+    caller = mesh.simulator.seats[2].machine.me.node_id
+    find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
     mesh.simulator.advance(2.5)
 
     assert (waiter, mesh.loads[mesh.key]) == ([b"first"], 1)
