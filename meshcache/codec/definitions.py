@@ -33,7 +33,7 @@ from types import (
     MappingProxyType,
     ModuleType,
 )
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, TypeVarTuple, final
 
 from meshcache.codec.classes import (
     find_class,
@@ -66,7 +66,9 @@ _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
     CodeType: ("co_code", "co_consts", "co_names", "co_varnames", "co_exceptiontable"),
     GetSetDescriptorType: ("__name__",),
     ModuleType: ("__name__",),
+    ParamSpec: ("__name__",),
     TypeVar: ("__name__", "__bound__", "__constraints__"),
+    TypeVarTuple: ("__name__",),
     cached_property: ("func",),
     classmethod: ("__func__",),
     property: ("fget", "fset", "fdel"),
@@ -173,6 +175,7 @@ class _Reader:
         self._cls = cls
         self._path: list[int] = []
         self._parts = 0
+        self._aliases: dict[Any, int] = {}
 
     def describe(self, value: Any) -> object:
         """Return the literals for a part of the class."""
@@ -204,7 +207,22 @@ class _Reader:
             return _list_function_parts(value)
         if cls in _ATTRIBUTES:
             return [getattr(value, name) for name in _ATTRIBUTES[cls]]
-        return _list_object_parts(value)
+        is_alias = cls.__name__ == "TypeAliasType" and not is_library_class(value)
+        return self._list_alias_parts(value) if is_alias else _list_object_parts(value)
+
+    def _list_alias_parts(self, alias: Any) -> list[Any]:
+        """Read a type alias once; by its name alone if its value cannot be read."""
+        if alias in self._aliases:
+            return [self._aliases[alias]]
+        self._aliases[alias], depth = len(self._aliases), len(self._path)
+        try:
+            text = ascii(self.describe([alias.__type_params__, alias.__value__]))
+        except Exception as error:  # It may name what only a type checker imports.
+            if is_interrupt(error):
+                raise
+            del self._path[depth:]
+            return _list_object_parts(alias)
+        return [alias.__name__, compute_digest([_ADDRESS.sub(">", text).encode()])]
 
     def _list_class_parts(self, cls: type[Any]) -> list[Any]:
         name = get_class_name(cls)
@@ -271,7 +289,10 @@ class _DataReader(_Reader):
 def _read_deferred_annotations(cls: type[Any]) -> dict[str, Any]:
     """Return the attribute that a class has had in its `vars` before Python 3.14."""
     if sys.version_info >= (3, 14):
-        return {"__annotations__": get_annotations(cls, format=Format.FORWARDREF)}
+        try:
+            return {"__annotations__": get_annotations(cls, format=Format.FORWARDREF)}
+        except TypeError:  # Only a type checker accepts `"Node" | None`.
+            return {"__annotations__": cls.__annotate__.__code__}
     return {}
 
 
@@ -352,8 +373,6 @@ def _list_object_parts(value: Any) -> list[Any]:
         return [cls, {k: v for k, v in vars(value).items() if k != "_inverted_"}]
     if get_class_name(cls) == "pydantic._internal._decorators:Decorator":
         return [value.cls_var_name, value.func, value.info]  # The rest has an address.
-    if cls.__name__ == "TypeAliasType" and not is_library_class(value):
-        return [value.__name__, value.__value__]  # Its pickle has only the name.
     reduce = copyreg.dispatch_table.get(cls)
     reduced: Any = reduce(value) if reduce else value.__reduce_ex__(4)
     if isinstance(reduced, str):  # The name of a global, if it really is one.

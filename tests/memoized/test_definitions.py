@@ -207,6 +207,64 @@ def test_a_cell_that_runs_again_counts_by_its_annotations(cache, restart, cell):
     assert ([*"aabab"], 2) == (answers, cached.cache_info().misses)
 
 
+UNUSUAL = {
+    "parameters": "type Hint[**P, *Ts] = tuple[Callable[P, None], *Ts]",
+    "undefined": "type Hint = Connection | None",
+    "undefined bound": "type Hint[T: Connection] = list[T]",
+    "marker": "type Hint = Annotated[int, object()]",
+    "mutual": "".join(
+        f"type T{n} = {' | '.join(f'list[T{m}]' for m in range(9))}\n" for n in range(9)
+    )
+    + "type Hint = T0",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+@pytest.mark.parametrize("alias", UNUSUAL.values(), ids=UNUSUAL)
+def test_a_class_with_an_unusual_alias_shares_its_results(cache, restart, alias):
+    source = f"""
+from collections.abc import Callable
+from typing import Annotated, NamedTuple
+{alias}
+def make(kind):
+    return NamedTuple("Answer", [(kind, Hint)])
+"""
+    module, cached = restart(source, 1), memoize(cache, lambda cls: cls._fields[0])
+
+    assert [*"aabab"] == [cached(module.make(kind)) for kind in "aabab"]
+    assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+@pytest.mark.parametrize(
+    "pair",
+    [
+        ("type Hint[K, V] = dict[K, V]", "type Hint[V, K] = dict[K, V]"),
+        ("type A = Undefined\nHint = A", "type B = Undefined\nHint = B"),
+    ],
+    ids=["parameters", "undefined"],
+)
+def test_notebooks_with_different_aliases_share_no_results(cache, restart, pair):
+    source = "import typing\n{}\nclass Answer(typing.NamedTuple):\n    kind: Hint"
+    cached = memoize(cache, lambda cls: 1)
+    for alias in (*pair, *pair):
+        cached(restart(source.format(alias)).Answer)
+
+    assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+def test_an_annotation_that_cannot_be_evaluated_counts_as_code(cache, restart):
+    cached = memoize(cache, lambda cls: 1)
+    for name in "ABAB":
+        cached(restart(f"class Node:\n    parent: '{name}' | None").Node)
+
+    assert 2 == cached.cache_info().misses
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
 @pytest.mark.parametrize("data", [None, 1], ids=["notebook", "file"])
