@@ -319,9 +319,11 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             and runner.peer.member.host_id == host_id
         ):
             upstream, runner.used = runner, True
-        header = encode_lease_request(
-            caller, max(0.001, self._until - self._sent_at), op.tags
-        )
+        # One number limits both the wait and the lease. A caller that asks again needs
+        # a whole lease, and ends its wait itself, unless it has a `wait_timeout`.
+        left = max(0.001, self._until - self._sent_at)
+        seconds = left if op.max_wait < op.timeout else op.timeout
+        header = encode_lease_request(caller, seconds, op.tags)
         loader = encode_loader(op.loader, op.loader_version)
         return PeerRequest(
             upstream, LOAD, [header, *strings, loader, op.args], self._reply_by

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshcache.hashing import key_hash, partition_of
+from meshcache.operations.remote.leases import acquire_remote
+from meshcache.results import LoadKey, TimedOut
 from meshcache.store.layout import ARRIVING_BIT
 from meshcache.store.outcomes import MAX_AWAITED_LOADS
 from meshcache.wire.messages import Verb
@@ -73,6 +75,41 @@ def test_a_waiter_goes_on_waiting_when_only_its_link_has_broken(mesh):
     mesh.simulator.advance(2.5)
 
     assert (waiter, mesh.loads[mesh.key]) == ([b"first"], 1)
+
+
+def test_a_waiter_that_has_asked_again_takes_over_with_a_whole_lease(mesh):
+    key, loads = mesh.key, mesh.loads
+    mesh.begin(0, mesh.load, key, lambda: b"first", 29.0)
+    mesh.simulator.advance(0.1)
+    mesh.begin(2, mesh.load, key, lambda: b"second", 15.0)
+    mesh.simulator.advance(20.0)
+    caller = mesh.simulator.seats[2].machine.me.node_id
+    find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
+    mesh.simulator.crash(0)
+    mesh.simulator.advance(5.0)
+    late = mesh.begin(1, mesh.load, key, lambda: b"third", 1.0)
+    mesh.simulator.advance(15.0)
+
+    assert (late, loads[key]) == ([b"second"], 2)
+
+
+def test_a_waiter_that_has_asked_again_times_out_on_time(mesh):
+    mesh.begin(0, mesh.load, mesh.key, lambda: b"first", 60.0)
+    mesh.simulator.advance(0.1)
+
+    def wait(seat):
+        op = LoadKey(mesh.key, key_hash(mesh.key), 5.0)
+        return acquire_remote(mesh.runtime(seat), op, mesh._now(seat) + op.timeout)
+
+    waiter = mesh.begin(2, wait)
+    mesh.simulator.advance(3.0)
+    caller = mesh.simulator.seats[2].machine.me.node_id
+    find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
+    mesh.simulator.advance(1.9)
+    assert waiter == []
+    mesh.simulator.advance(0.2)
+
+    assert waiter == [TimedOut()]
 
 
 def test_a_waiter_loads_alone_when_its_host_falls_silent(mesh):
