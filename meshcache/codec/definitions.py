@@ -75,6 +75,7 @@ _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
     staticmethod: ("__func__",),
 }
 """The state of the objects that cannot be pickled."""
+_TYPE_PARAMETERS: Final = frozenset({ParamSpec, TypeVar, TypeVarTuple})
 if sys.version_info >= (3, 14):
     from annotationlib import Format, ForwardRef, get_annotations
 
@@ -206,7 +207,11 @@ class _Reader:
         if cls is FunctionType:
             return _list_function_parts(value)
         if cls in _ATTRIBUTES:
-            return [getattr(value, name) for name in _ATTRIBUTES[cls]]
+            has_default = (
+                cls in _TYPE_PARAMETERS and getattr(value, "has_default", bool)()
+            )
+            names = *_ATTRIBUTES[cls], *(["__default__"] if has_default else ())
+            return [getattr(value, name) for name in names]
         is_alias = cls.__name__ == "TypeAliasType" and not is_library_class(value)
         return self._list_alias_parts(value) if is_alias else _list_object_parts(value)
 
@@ -292,7 +297,13 @@ def _read_deferred_annotations(cls: type[Any]) -> dict[str, Any]:
         try:
             return {"__annotations__": get_annotations(cls, format=Format.FORWARDREF)}
         except TypeError:  # Only a type checker accepts `"Node" | None`.
-            return {"__annotations__": cls.__annotate__.__code__}
+            function: Any = cls.__annotate__
+            code = function.__code__
+            cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+            used = [
+                cell.cell_contents for name, cell in cells if name != "__classdict__"
+            ]
+            return {"__annotations__": [code, used]}
     return {}
 
 

@@ -265,6 +265,30 @@ def test_an_annotation_that_cannot_be_evaluated_counts_as_code(cache, restart):
     assert 2 == cached.cache_info().misses
 
 
+FACTORIES = {
+    "closure": "class Hint:\n        parent: 'Hint' | None\n        value: kind",
+    "default": "type Hint[T = kind] = list[T]",
+    "default parameters": "class Hint[**P = [kind]]: ...",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+@pytest.mark.parametrize("hint", FACTORIES.values(), ids=FACTORIES)
+def test_a_factory_argument_counts_wherever_a_hint_uses_it(cache, restart, hint):
+    source = f"""
+import dataclasses
+def make(kind):
+    {hint}
+    return dataclasses.make_dataclass("Answer", [("field", Hint)])
+"""
+    module, cached = restart(source, 1), memoize(cache, lambda cls: 1)
+    for kind in (int, str, int, str):
+        cached(module.make(kind))
+
+    assert 2 == cached.cache_info().misses
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
 @pytest.mark.parametrize("data", [None, 1], ids=["notebook", "file"])
