@@ -230,7 +230,7 @@ class LoadServer:
         self._waiting = {}
         if is_due := now >= self._reacquire_at:
             self._reacquire_at = now + REACQUIRE_INTERVAL
-        # An abandoned lease goes to the caller that has the most time left.
+        # An abandoned lease goes to the request that has the most time left.
         for request in sorted(waiting, key=lambda request: -request.deadline):
             if now >= request.deadline:
                 self._reply(request, status_item(TIMED_OUT))

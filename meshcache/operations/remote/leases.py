@@ -286,11 +286,15 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         self._reply_by = until + (op.timeout - op.max_wait)
         self._sent_at = 0.0
         self._runner: Upstream | None = None
+        # One number in a request limits both the wait and the lease. So a caller that
+        # has to ask again asks for a whole lease, and watches its deadline itself.
+        self._ends_own_wait = False
 
     def compute_reply_deadline(self) -> float:
         if self.kind == TAKE and not self._is_retrying:  # As in the compiled attempt.
             return monotonic() + self.runtime.config.request_timeout
-        return super().compute_reply_deadline()
+        deadline = super().compute_reply_deadline()
+        return min(deadline, self._until) if self._ends_own_wait else deadline
 
     def send(self, indexes: list[int]) -> Steps[None]:
         if self.kind == LOAD:
@@ -319,10 +323,8 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             and runner.peer.member.host_id == host_id
         ):
             upstream, runner.used = runner, True
-        # One number limits both the wait and the lease. A caller that asks again needs
-        # a whole lease, and ends its wait itself, unless it has a `wait_timeout`.
         left = max(0.001, self._until - self._sent_at)
-        seconds = left if op.max_wait < op.timeout else op.timeout
+        seconds = op.timeout if self._ends_own_wait else left
         header = encode_lease_request(caller, seconds, op.tags)
         loader = encode_loader(op.loader, op.loader_version)
         return PeerRequest(
@@ -336,6 +338,8 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             # waiter of a slow load would run the loader when the upstream exits.
             now = monotonic()
             self.deadline += now - self._sent_at
+            has_wait_timeout = self._op.max_wait < self._op.timeout
+            self._ends_own_wait = now < self._until and not has_wait_timeout
             attempt = attempt._replace(deadline=self._reply_by, turns_at=NEVER)
             if now >= self._until and (not items or items[0][0] == BUSY):
                 self.results[0] = TimedOut()

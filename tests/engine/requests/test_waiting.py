@@ -93,7 +93,8 @@ def test_a_waiter_that_has_asked_again_takes_over_with_a_whole_lease(mesh):
     assert (late, loads[key]) == ([b"second"], 2)
 
 
-def test_a_waiter_that_has_asked_again_times_out_on_time(mesh):
+@pytest.mark.parametrize("left", [2.0, 0.3])
+def test_a_waiter_that_has_asked_again_times_out_on_time(mesh, left):
     mesh.begin(0, mesh.load, mesh.key, lambda: b"first", 60.0)
     mesh.simulator.advance(0.1)
 
@@ -102,10 +103,10 @@ def test_a_waiter_that_has_asked_again_times_out_on_time(mesh):
         return acquire_remote(mesh.runtime(seat), op, mesh._now(seat) + op.timeout)
 
     waiter = mesh.begin(2, wait)
-    mesh.simulator.advance(3.0)
+    mesh.simulator.advance(5.0 - left)
     caller = mesh.simulator.seats[2].machine.me.node_id
     find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
-    mesh.simulator.advance(1.9)
+    mesh.simulator.advance(left - 0.1)
     assert waiter == []
     mesh.simulator.advance(0.2)
 
