@@ -41,7 +41,8 @@ MASTER = BARE_UWSGI + "--master --processes 2 --enable-threads --die-on-term "
 UWSGI = f"{MASTER} {GRACEFUL} "
 DAEMON = "--attach-daemon '{python} stock_app.py' "
 EXEC_DAEMON = "--attach-daemon 'exec {python} stock_app.py' "
-EMPEROR = "uwsgi --emperor vassals --die-on-term "
+# The emperor starts its own program again, which for the package pyuwsgi is Python.
+EMPEROR = "uwsgi --emperor vassals --die-on-term --binary-path {uwsgi} "
 GUNICORN = "gunicorn --bind 127.0.0.1:{port} --workers 2 "
 GRANIAN = "granian --port {port} --workers 2 "
 CELERY = "celery --app stock_app:app worker --without-mingle "
@@ -184,7 +185,8 @@ def start(shop, stock, until, **environ):
         shop.environ["REDIS"] = f"redis://127.0.0.1:{shop.port}"
         shop.start(f"redis-server --bind 127.0.0.1 --port {shop.port}".split())
         until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 60)
-    command = stock.command.format(port=shop.port, python=sys.executable)
+    uwsgi = Path(sys.executable).with_name("uwsgi")
+    command = stock.command.format(port=shop.port, python=sys.executable, uwsgi=uwsgi)
     environ |= dict(stock.environ, HABITS=stock.habits)
     return shop.start(shlex.split(command), **environ)
 
