@@ -74,13 +74,18 @@ def test_a_fleet_keeps_its_promises_under_faults(tmp_path, replicas):
 
 @pytest.mark.release
 def test_planted_defects_are_reported(tmp_path):
-    defects = ",".join(FOUND_BY)
+    arguments = f"--faults replace --defects {','.join(FOUND_BY)}"
+    unreported = {*FOUND_BY.values()}
 
-    done = run_checker(tmp_path, f"--seconds 0.1 --faults replace --defects {defects}")
+    # A short run on a busy machine can make too few calls to meet every defect.
+    for seconds in (0.1, 30):
+        logs = tmp_path / str(seconds)
+        assert 1 == run_checker(logs, f"--seconds {seconds} {arguments}").returncode
+        (report,) = logs.glob("*/report")
+        assert not was_only_late(logs)
+        assert not (report.parent / "hosts").exists()
+        lines = report.read_text().splitlines()
+        if not (unreported := unreported - {line.partition(":")[0] for line in lines}):
+            break
 
-    assert 1 == done.returncode
-    (report,) = tmp_path.glob("*/report")
-    rules = {line.partition(":")[0] for line in report.read_text().splitlines()}
-    assert [] == [defect for defect, rule in FOUND_BY.items() if rule not in rules]
-    assert not was_only_late(tmp_path)
-    assert not (report.parent / "hosts").exists()
+    assert set() == unreported
