@@ -46,7 +46,7 @@ from meshcache.lifecycle.servers.notices import (
     read_notice,
 )
 from meshcache.lifecycle.servers.signals import hold_off_sigterm
-from meshcache.lifecycle.servers.uvicorn import lacks_hook, stop_with_uvicorn
+from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
 from meshcache.lifecycle.servers.uwsgi import is_spooler, is_uwsgi_master
 from meshcache.lifecycle.servers.workers import (
     is_loading_worker,
@@ -246,9 +246,6 @@ class Lifecycle:
         """Return the rows of the maintenance table for the server and the caches."""
         runtime, near, far = runner.runtime, Event.NEIGHBOURS, Event.HOSTS
         tasks = {
-            "hook a late uvicorn": Task(
-                partial(stop_with_uvicorn, stop_before_sigterm), is_urgent=lacks_hook
-            ),
             "drain while the server lingers": Task(
                 partial(self._start_early_drain, runtime), is_urgent=is_server_stopping
             ),

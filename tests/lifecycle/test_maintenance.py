@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -15,7 +13,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.engine.effects import Changed
 from meshcache.lifecycle import lifecycle, maintenance, member, wallclock
 from meshcache.lifecycle.maintenance import Event, Maintenance, Task
-from meshcache.lifecycle.servers import rq, uvicorn
+from meshcache.lifecycle.servers import rq
 from meshcache.memoized.aliases import list_aliases
 from meshcache.model import State
 
@@ -106,10 +104,6 @@ class Causes:
         self.loop.run_until_complete(read())
         self.loop.close()
 
-    def import_uvicorn(self):
-        self.patch.setattr(uvicorn._Hook, "is_installed", False)
-        self.patch.setitem(sys.modules, "uvicorn.server", SimpleNamespace())
-
     def break_link(self):
         reachability = self.runtime.upstreams.reachability
         self.patch.setattr(type(reachability), "check", lambda _self: None)
@@ -144,7 +138,6 @@ CAUSES = {
     "settle clears": Causes.age_clear,
     "allow growth": Causes.replace_segments,
     "close unused connections": Causes.close_loop,
-    "hook a late uvicorn": Causes.import_uvicorn,
     "log incidents": Causes.break_link,
     "notice that a script serves": Causes.age_script,
     "check the caches": Causes.age_records,
@@ -160,8 +153,6 @@ def script(make_node, cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(lifecycle, "is_uwsgi_master", lambda: True)
     monkeypatch.setattr(lifecycle, "is_worker", lambda: False)
     monkeypatch.setattr(lifecycle.Lifecycle, "_leave_to_workers", lambda *_: None)
-    # Or another node of this process could end that condition first.
-    monkeypatch.setattr(lifecycle, "stop_with_uvicorn", lambda _stop: None)
     monkeypatch.setattr(lifecycle, "WORKER_CHECK_SHARE", NEVER)
     monkeypatch.setattr("meshcache.memoized.monitor.MIN_CHECK_INTERVAL", NEVER)
     monkeypatch.setattr(maintenance, "BACKOFF_SECONDS", 0.0)

@@ -168,7 +168,7 @@ def test_a_lone_stop_promises_a_restart_only_with_shared_memory(
 def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected):
     """An application that raises it is called from uvicorn's protocols."""
     raised, stops = [], []
-    monkeypatch.setitem(sys.modules, "uvicorn.server", SimpleNamespace())
+    monkeypatch.setitem(sys.modules, "uvicorn", SimpleNamespace())
     monkeypatch.setattr(uvicorn._Hook, "is_installed", False)
     monkeypatch.setattr(signal, "raise_signal", raised.append)
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_IGN)

@@ -161,6 +161,37 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
     assert not any(warning in read_log(shop) for warning in (LATE, ABRUPT))
 
 
+LATE_UVICORN = """
+import os, signal, time, meshcache
+meshcache.start()
+while not os.path.exists("filled"):
+    time.sleep(0.01)
+import uvicorn
+
+async def app(scope, receive, send):
+    await receive()
+    await send({"type": "lifespan.startup.complete"})
+    os.kill(os.getpid(), signal.SIGTERM)
+
+uvicorn.run(app, port=0)
+"""
+
+
+def test_a_script_hands_over_if_uvicorn_stops_just_after_its_import(
+    shop, address, other, until
+):
+    pytest.importorskip("uvicorn")
+    server = shop.start(["python", "-c", LATE_UVICORN], MESHCACHE_SEEDS=address)
+    until(lambda: count_owners(other) == 2 and other.settled, 90)
+    things = fill(other)
+
+    (shop.at / "filled").touch()
+
+    assert -signal.SIGTERM == server.process.wait(60)
+    until(lambda: count_owners(other) == 1 and other.settled, 60)
+    assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
+
+
 @pytest.mark.parametrize(
     ("command", "nodes"),
     [

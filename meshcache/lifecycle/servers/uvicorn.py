@@ -10,6 +10,7 @@ from __future__ import annotations
 import signal
 import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import final
 
 from meshcache.lifecycle.servers.signals import find_sigterm_receiver, rely_on
@@ -21,13 +22,11 @@ class _Hook:
     is_installed = is_running = False
 
 
-def lacks_hook() -> bool:
-    """Return whether `stop_with_uvicorn` has a uvicorn to hook."""
-    return not _Hook.is_installed and "uvicorn.server" in sys.modules
-
-
 def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
-    """Have uvicorn call *stop* before it raises SIGTERM, with whether that is fatal."""
+    """Have uvicorn call *stop* before it raises SIGTERM, with whether that is fatal.
+
+    A script may import uvicorn after its node has started, so being installed counts.
+    """
     raise_now = signal.raise_signal
 
     def raise_signal(number: int, /) -> None:
@@ -39,7 +38,7 @@ def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
                 _Hook.is_running = False
         raise_now(number)
 
-    if lacks_hook():
+    if not _Hook.is_installed and ("uvicorn" in sys.modules or find_spec("uvicorn")):
         _Hook.is_installed, signal.raise_signal = True, raise_signal
 
 
