@@ -75,7 +75,6 @@ _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
     staticmethod: ("__func__",),
 }
 """The state of the objects that cannot be pickled."""
-_TYPE_PARAMETERS: Final = frozenset({ParamSpec, TypeVar, TypeVarTuple})
 if sys.version_info >= (3, 14):
     from annotationlib import Format, ForwardRef, get_annotations
 
@@ -207,11 +206,12 @@ class _Reader:
         if cls is FunctionType:
             return _list_function_parts(value)
         if cls in _ATTRIBUTES:
-            has_default = (
-                cls in _TYPE_PARAMETERS and getattr(value, "has_default", bool)()
-            )
-            names = *_ATTRIBUTES[cls], *(["__default__"] if has_default else ())
-            return [getattr(value, name) for name in names]
+            state = [getattr(value, name) for name in _ATTRIBUTES[cls]]
+            if cls in {ParamSpec, TypeVar, TypeVarTuple}:
+                # Older ones have no default, and it may be for a type checker only.
+                with suppress(AttributeError, NameError):
+                    state += [value.__default__] if value.has_default() else []
+            return state
         is_alias = cls.__name__ == "TypeAliasType" and not is_library_class(value)
         return self._list_alias_parts(value) if is_alias else _list_object_parts(value)
 

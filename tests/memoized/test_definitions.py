@@ -269,6 +269,7 @@ FACTORIES = {
     "closure": "class Hint:\n        parent: 'Hint' | None\n        value: kind",
     "default": "type Hint[T = kind] = list[T]",
     "default parameters": "class Hint[**P = [kind]]: ...",
+    "undefined default": "class Hint[T = Undefined]:\n        value: kind",
 }
 
 
