@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -168,7 +169,6 @@ def test_a_lone_stop_promises_a_restart_only_with_shared_memory(
 def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected):
     """An application that raises it is called from uvicorn's protocols."""
     raised, stops = [], []
-    monkeypatch.setitem(sys.modules, "uvicorn", SimpleNamespace())
     monkeypatch.setattr(uvicorn._Hook, "is_installed", False)
     monkeypatch.setattr(signal, "raise_signal", raised.append)
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_IGN)
@@ -177,3 +177,7 @@ def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected
     exec("signal.raise_signal(signal.SIGTERM)", {"__name__": module, "signal": signal})
 
     assert ([signal.SIGTERM], expected) == (raised, stops)
+
+
+def test_a_process_pool_can_still_be_given_raise_signal(node):
+    assert signal.raise_signal is pickle.loads(pickle.dumps(signal.raise_signal))

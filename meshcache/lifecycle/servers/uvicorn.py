@@ -8,9 +8,8 @@ our own would be among those that uvicorn replaces.
 from __future__ import annotations
 
 import signal
-import sys
 from collections.abc import Callable
-from importlib.util import find_spec
+from functools import wraps
 from typing import final
 
 from meshcache.lifecycle.servers.signals import find_sigterm_receiver, rely_on
@@ -25,10 +24,11 @@ class _Hook:
 def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
     """Have uvicorn call *stop* before it raises SIGTERM, with whether that is fatal.
 
-    A script may import uvicorn after its node has started, so being installed counts.
+    Every process gets the hook, because a script may import uvicorn at any time.
     """
     raise_now = signal.raise_signal
 
+    @wraps(raise_now)
     def raise_signal(number: int, /) -> None:
         if number == signal.SIGTERM and is_in(list_own_calls()[:3], "uvicorn.server."):
             _Hook.is_running = True
@@ -38,7 +38,8 @@ def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
                 _Hook.is_running = False
         raise_now(number)
 
-    if not _Hook.is_installed and ("uvicorn" in sys.modules or find_spec("uvicorn")):
+    if not _Hook.is_installed:
+        raise_signal.__module__ = "signal"  # That is where `pickle` finds it.
         _Hook.is_installed, signal.raise_signal = True, raise_signal
 
 
