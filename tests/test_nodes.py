@@ -47,6 +47,7 @@ TIERS = {"near", "host", "peer", "fill", "local", "miss"}
 
 
 def our_threads() -> set[threading.Thread]:
+    """Those of earlier tests may still be ending, so only new ones count."""
     return {t for t in threading.enumerate() if t.name.startswith("meshcache-")}
 
 
@@ -61,7 +62,7 @@ def test_constructing_opens_nothing(cluster, tmp_path):
     cache.memoize(name="f")(lambda: 1)
 
     assert NodeState.NEW is node.state
-    assert before == our_threads()
+    assert set() == our_threads() - before
     assert not (tmp_path / "later").exists()
     assert repr(cluster) in repr(node)
 
@@ -78,7 +79,7 @@ def test_first_use_starts_the_node_and_stop_stops_it(cluster, tmp_path):
 
     assert NodeState.STOPPED is node.state
     node.stop()
-    assert before == our_threads()
+    assert set() == our_threads() - before
 
 
 def test_start_is_idempotent(node):
@@ -126,7 +127,7 @@ def test_a_node_that_cannot_listen_leaks_nothing(cluster, tmp_path):
         cache.get("k")
 
     assert NodeState.NEW is node.state
-    assert before == our_threads()
+    assert set() == our_threads() - before
 
 
 def test_an_insecure_runtime_directory_logs_a_warning_and_reads_still_work(
@@ -405,7 +406,7 @@ def test_a_disabled_node_starts_nothing_and_is_ready(off):
         assert node is node.wait_ready(peers=3)
         assert node.ready
         assert [] == node.members()
-        assert before == our_threads()
+        assert set() == our_threads() - before
         assert "disabled" == node.stats()["state"]
         with pytest.raises(NodeClosed, match="unset MESHCACHE_DISABLE"):
             node.table()
