@@ -190,8 +190,8 @@ def make_pair(make_node) -> Callable[..., tuple[meshcache.Node, meshcache.Node]]
 def make_standing(tmp_path_factory) -> Iterator[Callable[..., tuple[Any, ...]]]:
     """Start a cluster for a whole module, a node for each of the given settings.
 
-    A farewell among two takes half a second. Tests keep apart by the names of their
-    caches, and do not stop these.
+    Tests keep apart by the names of their caches, and do not stop these. They stop
+    without a handover, which would take over a second.
     """
     with ExitStack() as stack:
 
@@ -203,6 +203,7 @@ def make_standing(tmp_path_factory) -> Iterator[Callable[..., tuple[Any, ...]]]:
             )
             for node in nodes:
                 stack.enter_context(node)
+                stack.callback(setattr, node, "_drainer", None)
             for node in nodes:
                 node.wait_ready(peers=len(nodes) - 1)
             while not all(node.settled for node in nodes):
