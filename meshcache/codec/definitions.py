@@ -207,11 +207,8 @@ class _Reader:
             return _list_function_parts(value)
         if cls in _ATTRIBUTES:
             state = [getattr(value, name) for name in _ATTRIBUTES[cls]]
-            if cls in {ParamSpec, TypeVar, TypeVarTuple}:
-                # Older ones have no default, and it may be for a type checker only.
-                with suppress(AttributeError, NameError):
-                    state += [value.__default__] if value.has_default() else []
-            return state
+            is_parameter = cls in {ParamSpec, TypeVar, TypeVarTuple}
+            return state + _list_default(value) if is_parameter else state
         is_alias = cls.__name__ == "TypeAliasType" and not is_library_class(value)
         return self._list_alias_parts(value) if is_alias else _list_object_parts(value)
 
@@ -297,14 +294,25 @@ def _read_deferred_annotations(cls: type[Any]) -> dict[str, Any]:
         try:
             return {"__annotations__": get_annotations(cls, format=Format.FORWARDREF)}
         except TypeError:  # Only a type checker accepts `"Node" | None`.
-            function: Any = cls.__annotate__
-            code = function.__code__
-            cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
-            used = [
-                cell.cell_contents for name, cell in cells if name != "__classdict__"
-            ]
-            return {"__annotations__": [code, used]}
+            return {"__annotations__": _list_deferred_parts(cls.__annotate__)}
     return {}
+
+
+def _list_default(parameter: Any) -> list[Any]:
+    """Return a type parameter's default; its code if it cannot be evaluated."""
+    if not hasattr(parameter, "has_default") or not parameter.has_default():
+        return []
+    try:
+        return [parameter.__default__]
+    except (AttributeError, NameError, TypeError):
+        return _list_deferred_parts(parameter.evaluate_default)
+
+
+def _list_deferred_parts(function: Any) -> list[Any]:
+    """Return the code of a deferred expression, and the local values that it uses."""
+    code = function.__code__
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+    return [code, [c.cell_contents for name, c in cells if name != "__classdict__"]]
 
 
 def _is_data(cls: type[Any]) -> bool:

@@ -269,7 +269,9 @@ FACTORIES = {
     "closure": "class Hint:\n        parent: 'Hint' | None\n        value: kind",
     "default": "type Hint[T = kind] = list[T]",
     "default parameters": "class Hint[**P = [kind]]: ...",
-    "undefined default": "class Hint[T = Undefined]:\n        value: kind",
+    "undefined default": "class Hint[T = dict[kind, Undefined]]: ...",
+    "undefined default of an alias": "type Hint[T = dict[kind, Undefined]] = list[T]",
+    "quoted default": "class Hint[T = tuple[kind, 'Hint' | None]]: ...",
 }
 
 
