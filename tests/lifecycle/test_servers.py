@@ -179,5 +179,9 @@ def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected
     assert ([signal.SIGTERM], expected) == (raised, stops)
 
 
-def test_a_process_pool_can_still_be_given_raise_signal(node):
+def test_raise_signal_still_behaves_like_a_builtin(node):
+    class Sender:
+        send = signal.raise_signal
+
+    assert signal.raise_signal is Sender().send
     assert signal.raise_signal is pickle.loads(pickle.dumps(signal.raise_signal))

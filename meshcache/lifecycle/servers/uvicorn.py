@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
-from functools import wraps
+from functools import update_wrapper
 from typing import final
 
 from meshcache.lifecycle.servers.signals import find_sigterm_receiver, rely_on
@@ -18,7 +18,26 @@ from meshcache.lifecycle.servers.stacks import is_in, list_own_calls
 
 @final
 class _Hook:
+    """Replaces `signal.raise_signal`. Like that, it can be pickled and is no method."""
+
     is_installed = is_running = False
+
+    def __init__(self, stop: Callable[[bool], None]) -> None:
+        update_wrapper(self, signal.raise_signal)
+        self.__module__ = "signal"
+        self._raise_now, self._stop = signal.raise_signal, stop
+
+    def __reduce__(self) -> str:
+        return "raise_signal"
+
+    def __call__(self, number: int, /) -> None:
+        if number == signal.SIGTERM and is_in(list_own_calls()[:3], "uvicorn.server."):
+            _Hook.is_running = True
+            try:
+                self._stop(signal.getsignal(number) == signal.SIG_DFL)
+            finally:
+                _Hook.is_running = False
+        self._raise_now(number)
 
 
 def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
@@ -26,21 +45,8 @@ def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
 
     Every process gets the hook, because a script may import uvicorn at any time.
     """
-    raise_now = signal.raise_signal
-
-    @wraps(raise_now)
-    def raise_signal(number: int, /) -> None:
-        if number == signal.SIGTERM and is_in(list_own_calls()[:3], "uvicorn.server."):
-            _Hook.is_running = True
-            try:
-                stop(signal.getsignal(number) == signal.SIG_DFL)
-            finally:
-                _Hook.is_running = False
-        raise_now(number)
-
     if not _Hook.is_installed:
-        raise_signal.__module__ = "signal"  # That is where `pickle` finds it.
-        _Hook.is_installed, signal.raise_signal = True, raise_signal
+        _Hook.is_installed, signal.raise_signal = True, _Hook(stop)
 
 
 @rely_on("uvicorn")
