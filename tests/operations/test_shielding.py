@@ -212,14 +212,17 @@ settings = {"cluster": sys.argv[1], "runtime_dir": sys.argv[2], "host_lane": Fal
 with meshcache.Node(**settings, observer=True, request_timeout=20) as node:
     cache, timeouts = node.wait_ready(peers=1).cache("c"), 0
     cache.set("count", 0)
-    for key in range(50):
+    keys = 0
+    # On a busy machine, most replies arrive before their caller has begun to wait.
+    while timeouts < 50:
+        key, keys = keys, keys + 1
         for write in (lambda: cache.set(key, "new"), lambda: cache.incr("count")):
             try:
                 with gevent.Timeout(0):
                     write()
             except gevent.Timeout:
                 timeouts += 1
-    assert timeouts
+print(keys)
 """
 
 
@@ -229,7 +232,7 @@ def test_a_write_outlasts_a_timeout_of_gevent(make_node, cluster, tmp_path):
     cache = make_node(host_lane=False).wait_ready().cache("c")
 
     command = [sys.executable, "-c", UNDER_GEVENT, cluster, tmp_path]
-    subprocess.run(command, check=True, timeout=120)
+    keys = range(int(subprocess.check_output(command, timeout=120)))
 
-    assert cache.get_many(range(50)) == dict.fromkeys(range(50), "new")
-    assert cache.get("count") == 50
+    assert cache.get_many(keys) == dict.fromkeys(keys, "new")
+    assert cache.get("count") == len(keys)
