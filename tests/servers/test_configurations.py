@@ -159,7 +159,7 @@ UNSAFE = {
 
 
 @pytest.fixture
-def shop(cluster, free_port):
+def shop(cluster, free_port, until):
     """A shop in a folder that other users can enter and write to."""
     with tempfile.TemporaryDirectory() as name:
         found = Shop(Path(name), cluster, free_port())
@@ -172,6 +172,18 @@ def shop(cluster, free_port):
         (found.at / "vassals" / "shop.ini").write_text(vassal)
         yield found
         found.close()
+        until(lambda: not kill_daemons(found))
+
+
+def kill_daemons(shop):
+    """Return whether any was left. uWSGI gives each a session of its own."""
+    pids = []
+    for link in Path("/proc").glob("[0-9]*/cwd"):
+        with suppress(OSError):
+            if link.readlink() == shop.at.resolve():
+                pids.append(int(link.parent.name))
+                os.kill(pids[-1], signal.SIGKILL)
+    return bool(pids)
 
 
 def start(shop, stock, until, **environ):
