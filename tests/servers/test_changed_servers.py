@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+import signal
 from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
@@ -88,6 +89,9 @@ def test_a_host_hands_over_without_an_attribute(shop, other, until, attribute):
     until(lambda: count_owners(other) == 2 and other.settled, 90)
     things = fill(other)
 
+    if server == "rq":  # Its subscriber can delay the exit by just over a minute.
+        running.signal(signal.SIGTERM)
+        running.process.wait(120)
     running.stop()
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
