@@ -245,13 +245,38 @@ def test_a_seal_does_not_cover_later_changes(machine):
     machine.expect_discard("have changed")
 
 
-def test_a_host_that_has_met_another_starts_empty_after_a_reboot(machine):
+def test_a_host_that_has_met_another_starts_empty_after_a_reboot(machine, until):
     machine.populate()
     with machine.node() as node, machine.node(host_lane=False) as other:
-        other.wait_ready(1, 30), node.wait_ready(1, 30)
+        # `wait_ready` can return before the store has recorded the other host.
+        until(lambda: node.wait_ready(1, 30).settled and other.settled, 30)
     machine.reboot()
 
-    assert {} == machine.read()
+    machine.expect_discard("never met another")
+
+
+@pytest.mark.parametrize("pause", [0.0, 0.25])
+def test_a_reboot_undoes_no_write_of_a_host_that_left_at_once(
+    machine, monkeypatch, pause
+):
+    """With the *pause*, it has left before the store records it."""
+    machine.populate()
+    with machine.node() as node:
+        router = node._runtime._engine.router
+        recompute = router._recompute
+
+        def recompute_slowly():
+            for seconds in recompute():
+                yield seconds + pause * (len(router.table.members) - 1)
+
+        monkeypatch.setattr(router, "_recompute", recompute_slowly)
+        with machine.node(host_lane=False) as other:
+            other.wait_ready(1, 30), node.wait_ready(1, 30)
+            other.cache("sessions").delete_many(range(100))
+            other.cache("sessions").set_many(dict.fromkeys(range(100, 300), "new"))
+    machine.reboot()
+
+    assert machine.read() in ({}, dict.fromkeys(range(100, 300), "new"))
 
 
 LAN = {"secret": "s" * 20, "directory": False, "seeds": "127.0.0.1:1"}
