@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import copyreg
 import dataclasses
+import gc
 import os
 import re
 import sys
@@ -305,14 +306,19 @@ def _list_default(parameter: Any) -> list[Any]:
     try:
         return [parameter.__default__]
     except (AttributeError, NameError, TypeError):
-        return _list_deferred_parts(parameter.evaluate_default)
+        # Python 3.13 has no `evaluate_default`, but the parameter refers to it.
+        *_, last = (r for r in gc.get_referents(parameter) if type(r) is FunctionType)
+        return _list_deferred_parts(last)
 
 
 def _list_deferred_parts(function: Any) -> list[Any]:
     """Return the code of a deferred expression, and the local values that it uses."""
-    code = function.__code__
-    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
-    return [code, [c.cell_contents for name, c in cells if name != "__classdict__"]]
+    code, values = function.__code__, {}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        if name != "__classdict__":
+            with suppress(ValueError):  # Only a type checker may have imported it.
+                values[name] = cell.cell_contents
+    return [code, values]
 
 
 def _is_data(cls: type[Any]) -> bool:

@@ -272,16 +272,22 @@ FACTORIES = {
     "undefined default": "class Hint[T = dict[kind, Undefined]]: ...",
     "undefined default of an alias": "type Hint[T = dict[kind, Undefined]] = list[T]",
     "quoted default": "class Hint[T = tuple[kind, 'Hint' | None]]: ...",
+    "unbound default": "class Hint[T = dict[kind, Unbound]]: ...",
+    "default after a bound": "class Hint[T: list = list[kind, Undefined]]: ...",
 }
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="needs defaults of parameters")
 @pytest.mark.parametrize("hint", FACTORIES.values(), ids=FACTORIES)
 def test_a_factory_argument_counts_wherever_a_hint_uses_it(cache, restart, hint):
+    if hint == FACTORIES["closure"] and sys.version_info < (3, 14):
+        pytest.skip("needs deferred annotations")
     source = f"""
-import dataclasses
+import dataclasses, typing
 def make(kind):
+    if typing.TYPE_CHECKING:
+        from elsewhere import Unbound
     {hint}
     return dataclasses.make_dataclass("Answer", [("field", Hint)])
 """
@@ -290,6 +296,24 @@ def make(kind):
         cached(module.make(kind))
 
     assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+def test_classes_with_different_bare_markers_share_no_results(cache, restart):
+    source = """
+from typing import Annotated, NamedTuple
+SECRET, PUBLIC = object(), object()
+def make(marker):
+    return NamedTuple("Answer", [("field", Annotated[int, marker])])
+"""
+
+    def is_secret(cls):
+        return cls.__annotations__["field"].__metadata__[0] is module.SECRET
+
+    module, cached = restart(source, 1), memoize(cache, is_secret)
+
+    assert cached(module.make(module.SECRET))
+    assert not cached(module.make(module.PUBLIC))
 
 
 @pytest.mark.slow
