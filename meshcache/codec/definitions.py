@@ -21,6 +21,7 @@ import gc
 import os
 import re
 import sys
+from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
@@ -312,13 +313,17 @@ def _list_default(parameter: Any) -> list[Any]:
 
 
 def _list_deferred_parts(function: Any) -> list[Any]:
-    """Return the code of a deferred expression, and the local values that it uses."""
-    code, values = function.__code__, {}
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        if name != "__classdict__":
-            with suppress(ValueError):  # Only a type checker may have imported it.
-                values[name] = cell.cell_contents
-    return [code, values]
+    """Return the code of a deferred expression, and the values that it names.
+
+    Raises:
+        ValueError: it names a local variable that may be bound later.
+    """
+    code = function.__code__
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+    local = {name: cell.cell_contents for name, cell in cells}
+    scope = ChainMap(local.pop("__classdict__", {}), local, function.__globals__)
+    names = *_list_names(code), *local
+    return [code, {name: scope[name] for name in names if name in scope}]
 
 
 def _is_data(cls: type[Any]) -> bool:

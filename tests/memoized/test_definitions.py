@@ -272,7 +272,10 @@ FACTORIES = {
     "undefined default": "class Hint[T = dict[kind, Undefined]]: ...",
     "undefined default of an alias": "type Hint[T = dict[kind, Undefined]] = list[T]",
     "quoted default": "class Hint[T = tuple[kind, 'Hint' | None]]: ...",
-    "unbound default": "class Hint[T = dict[kind, Unbound]]: ...",
+    "default in a class": "class Hint:\n        K = kind\n"
+    "        type Inner[T = dict[K, Undefined]] = list[T]\n    Hint = Hint.Inner",
+    "default with a global": "globals()['K'] = kind\n"
+    "    type Hint[T = dict[K, Undefined]] = list[T]",
     "default after a bound": "class Hint[T: list = list[kind, Undefined]]: ...",
 }
 
@@ -284,10 +287,8 @@ def test_a_factory_argument_counts_wherever_a_hint_uses_it(cache, restart, hint)
     if hint == FACTORIES["closure"] and sys.version_info < (3, 14):
         pytest.skip("needs deferred annotations")
     source = f"""
-import dataclasses, typing
+import dataclasses
 def make(kind):
-    if typing.TYPE_CHECKING:
-        from elsewhere import Unbound
     {hint}
     return dataclasses.make_dataclass("Answer", [("field", Hint)])
 """
@@ -296,6 +297,28 @@ def make(kind):
         cached(module.make(kind))
 
     assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="needs defaults of parameters")
+def test_a_default_that_is_bound_after_the_first_use_shares_nothing(cache, restart):
+    source = """
+import dataclasses
+def ask(cached, kind):
+    class Hint[T = Later]: ...
+    answer = dataclasses.make_dataclass("Answer", [("field", Hint)])
+    cached(answer, is_bound=False)
+    Later = kind
+    return cached(answer, is_bound=True)
+"""
+
+    def name_default(cls, *, is_bound):
+        (parameter,) = cls.__annotations__["field"].__type_params__
+        return is_bound and parameter.__default__.__name__
+
+    module, cached = restart(source, 1), memoize(cache, name_default)
+
+    assert ["int", "str"] == [module.ask(cached, kind) for kind in (int, str)]
 
 
 @pytest.mark.slow
