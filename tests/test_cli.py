@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -42,7 +43,10 @@ def meshcache(tmp_path, monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.setenv("MESHCACHE_RUNTIME_DIR", str(tmp_path))
     monkeypatch.setenv("MESHCACHE_CLUSTER", uuid4().hex)
-    return lambda *line: CliRunner().invoke(cli.main, line)
+    handlers = {n: signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)}
+    yield lambda *line: CliRunner().invoke(cli.main, line)
+    for number, handler in handlers.items():  # Some commands replace them.
+        signal.signal(number, handler)
 
 
 @pytest.fixture

@@ -67,7 +67,9 @@ def test_handler_response_is_cached():
         return "green"
 
     stores = StoreRegistry(default_factory=MeshCache().with_namespace)
-    with isolated(), TestClient(Litestar([tea], stores=stores)) as client:
+    # By default, Litestar would set the root logger to INFO for all later tests.
+    app = Litestar([tea], stores=stores, logging_config=None)
+    with isolated(), TestClient(app) as client:
         answers = [client.get("/tea").text for _ in range(2)]
 
     assert (["green"] * 2, [1]) == (answers, made)
