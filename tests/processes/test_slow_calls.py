@@ -27,7 +27,13 @@ PAUSE = 0.3
 
 @contextmanager
 def undone_later(undo, seconds=PAUSE):
-    timer = threading.Timer(seconds, undo)
+    def wait_and_undo():
+        # In steps, or a stall of the machine could use the time up before the call.
+        for _ in range(30):
+            time.sleep(seconds / 30)
+        undo()
+
+    timer = threading.Thread(target=wait_and_undo)
     timer.start()
     yield
     timer.join()
