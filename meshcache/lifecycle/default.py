@@ -203,8 +203,9 @@ def _start_in_worker() -> None:
 
 
 def _start_unasked() -> None:
+    """Start the node, or wait for the thread that is starting it."""
     with _default.lock:
-        found = _default.node
+        found = _default.node or _default.provisional
         if not _default.was_created:
             found = _default.create({})
             _default.provisional = found

@@ -113,7 +113,7 @@ class Lifecycle:
         self._drainer: Drainer | None = None
         self._stopped = False
         self._forked = False
-        self._alone = self._is_leaving = False
+        self._alone = self._must_leave = False
         self._kind = ProcessKind.SCRIPT
         self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
@@ -201,7 +201,7 @@ class Lifecycle:
         if self._alone:
             config = copy_config(config, host_lane=False)
         self._incidents, self._cpu = IncidentLog(), CpuMonitor()
-        self._is_leaving, self._join_early_drain = False, None
+        self._must_leave, self._join_early_drain = False, None
         is_asked = self._kind is ProcessKind.SERVING
         if is_asked or config.redis or config.memcached or is_worker():
             self._kind = ProcessKind.SERVING
@@ -232,13 +232,15 @@ class Lifecycle:
         self._publisher = TotalsPublisher(runtime.handle, self._take_sample)
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
         self._drainer = Drainer(runtime) if runner.has_sockets else None
+        _running.add(self)  # First: a thread that sees the runner may exit at once.
         self._runner = runner
         if runner.has_sockets:
             self._gateways.open(self, self.config)
-        _running.add(self)
         follow_server(_stop_all, _stop_after_job, stop_before_sigterm, _drain_all)
         stop_with_uvicorn(stop_before_sigterm)
         runner.maintenance.add(self._list_tasks(runner, self._publisher))
+        self._must_leave = is_uwsgi_master()
+        self._leave_to_workers()
 
     def _list_tasks(
         self, runner: Runner, publisher: TotalsPublisher
@@ -266,10 +268,6 @@ class Lifecycle:
                 is_urgent=self._is_worker_check_due,
                 every=NEVER,
             )
-        if is_uwsgi_master():
-            tasks["leave the host to the workers"] = Task(
-                partial(self._leave_to_workers, runtime), after=(near,)
-            )
         if (monitor := self._monitor) is not None:
             tasks["check the caches"] = Task(
                 partial(self._check_caches, monitor),
@@ -290,9 +288,11 @@ class Lifecycle:
             if runtime.store.shared.host_count > 1 and not runtime.has_backups:
                 warn_of_large_cache(lambda: measure_live_bytes(runtime.store))
 
-    def _leave_to_workers(self, runtime: Runtime) -> None:
-        if not self._is_leaving and HostView(runtime).has_replacement():
-            self._is_leaving = True
+    def _leave_to_workers(self) -> None:
+        """Leave uWSGI's master at once, or stopping workers would rely on it."""
+        runtime = self._runtime
+        if self._must_leave and runtime and HostView(runtime).has_replacement():
+            self._must_leave = False
             start_thread("leave", delay_forks()(self.renew))
 
     def _check_caches(self, monitor: Monitor) -> None:
@@ -321,6 +321,7 @@ class Lifecycle:
             self._events.publish(event)
             me = None if (runtime := self._runtime) is None else runtime.me.host_id
             self._incidents.check_member(event.member, me)
+            self._leave_to_workers()
         elif isinstance(event, Publish):
             self._gateways.deliver(*event)
         elif isinstance(event, MakeReport):

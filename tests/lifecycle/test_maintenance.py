@@ -149,10 +149,8 @@ CAUSES = {
 
 @pytest.fixture
 def script(make_node, cluster, tmp_path, monkeypatch):
-    """A node that has every task: that of a script with seeds, in uWSGI's master."""
-    monkeypatch.setattr(lifecycle, "is_uwsgi_master", lambda: True)
+    """A node that has every task: that of a script with seeds."""
     monkeypatch.setattr(lifecycle, "is_worker", lambda: False)
-    monkeypatch.setattr(lifecycle.Lifecycle, "_leave_to_workers", lambda *_: None)
     monkeypatch.setattr(lifecycle, "WORKER_CHECK_SHARE", NEVER)
     monkeypatch.setattr("meshcache.memoized.monitor.MIN_CHECK_INTERVAL", NEVER)
     monkeypatch.setattr(maintenance, "BACKOFF_SECONDS", 0.0)
@@ -187,6 +185,21 @@ def test_each_event_and_condition_runs_its_tasks_on_an_idle_node(
             causes.patch.undo()
         assert not any(row.has_failed for row in rows)
     until(lambda: script._runner not in {None, causes.runner})  # With a new store.
+
+
+@pytest.mark.slow
+def test_a_uwsgi_master_leaves_to_a_worker_without_waiting_for_a_task(
+    make_node, monkeypatch, until
+):
+    """A worker that stops meanwhile would leave the handover to it."""
+    with monkeypatch.context() as in_master:
+        in_master.setattr(lifecycle, "is_uwsgi_master", lambda: True)
+        master = make_node()
+    master._runner.maintenance.stop(5.0)
+
+    make_node()
+
+    until(lambda: master.state.name == "NEW")
 
 
 @pytest.mark.slow

@@ -255,9 +255,8 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
     assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
-    assert not any(
-        text in read_log(shop) for text in (LATE, ABRUPT, "Traceback", "Patch")
-    )
+    log = read_log(shop)
+    assert not any(text in log for text in (LATE, ABRUPT, "Traceback", "Patch")), log
     if {"postfork", "hook"} & {*stock.habits.split()}:
         assert (shop.at / "forked").exists()
 

@@ -353,19 +353,38 @@ def test_secret_that_is_given_late_still_finds_its_store(shop, cluster, until):
 
 FILL = "import meshcache as m; m.start(); m.Cache('things').set_many({1: 1, 2: 2})"
 SLOW_START = """
-import meshcache.lifecycle.default
-meshcache.lifecycle.default.START_DELAY = 600
+import pathlib, time
+from meshcache.lifecycle import default, lifecycle, member
+
+def delay(owner, name):
+    def call(*arguments):
+        pathlib.Path("due").touch()
+        time.sleep(1)
+        return original(*arguments)
+    original = getattr(owner, name)
+    setattr(owner, name, call)
+
+{}
 from quiet_app import asgi
 """
+MOMENTS = {
+    "before": "default.START_DELAY = 600; pathlib.Path('due').touch()",
+    "early": "delay(member.ClusterRunner, '_await_start')",
+    "late": "delay(lifecycle.Gateways, 'open')",
+}
 
 
-def test_a_worker_that_is_stopped_before_its_node_starts_hands_over(shop, other, until):
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_a_worker_that_is_stopped_before_its_node_has_started_hands_over(
+    shop, other, until, moment
+):
     shop.environ |= {"MESHCACHE_LINGER": "10m", "STYLE": "memoize", "HANDLER": ""}
     assert 0 == shop.start([sys.executable, "-c", FILL]).process.wait(60)
-    (shop.at / "slow_app.py").write_text(SLOW_START)
+    (shop.at / "slow_app.py").write_text(SLOW_START.format(MOMENTS[moment]))
     command = f"uvicorn --port {shop.port} slow_app:asgi".split()
     server = shop.start(command, MESHCACHE_SEEDS=other.start().me.address)
     until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 90)
+    until((shop.at / "due").exists, 60)
 
     server.stop()
 
