@@ -47,7 +47,7 @@ from meshcache.lifecycle.servers.notices import (
 )
 from meshcache.lifecycle.servers.signals import hold_off_sigterm
 from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
-from meshcache.lifecycle.servers.uwsgi import is_spooler, is_uwsgi_master
+from meshcache.lifecycle.servers.uwsgi import has_forked, is_spooler, is_uwsgi_master
 from meshcache.lifecycle.servers.workers import (
     is_loading_worker,
     is_worker,
@@ -113,7 +113,7 @@ class Lifecycle:
         self._drainer: Drainer | None = None
         self._stopped = False
         self._forked = False
-        self._alone = self._must_leave = False
+        self._alone = self._is_leaving = self._must_drain = False
         self._kind = ProcessKind.SCRIPT
         self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
@@ -201,7 +201,7 @@ class Lifecycle:
         if self._alone:
             config = copy_config(config, host_lane=False)
         self._incidents, self._cpu = IncidentLog(), CpuMonitor()
-        self._must_leave, self._join_early_drain = False, None
+        self._is_leaving, self._must_drain, self._join_early_drain = False, False, None
         is_asked = self._kind is ProcessKind.SERVING
         if is_asked or config.redis or config.memcached or is_worker():
             self._kind = ProcessKind.SERVING
@@ -239,8 +239,8 @@ class Lifecycle:
         follow_server(_stop_all, _stop_after_job, stop_before_sigterm, _drain_all)
         stop_with_uvicorn(stop_before_sigterm)
         runner.maintenance.add(self._list_tasks(runner, self._publisher))
-        self._must_leave = is_uwsgi_master()
-        self._leave_to_workers()
+        self._must_drain = is_uwsgi_master()
+        self._drain_to_workers()
 
     def _list_tasks(
         self, runner: Runner, publisher: TotalsPublisher
@@ -268,6 +268,10 @@ class Lifecycle:
                 is_urgent=self._is_worker_check_due,
                 every=NEVER,
             )
+        if is_uwsgi_master():
+            tasks["leave the host to the workers"] = Task(
+                partial(self._leave_to_workers, runtime), after=(near,)
+            )
         if (monitor := self._monitor) is not None:
             tasks["check the caches"] = Task(
                 partial(self._check_caches, monitor),
@@ -288,11 +292,15 @@ class Lifecycle:
             if runtime.store.shared.host_count > 1 and not runtime.has_backups:
                 warn_of_large_cache(lambda: measure_live_bytes(runtime.store))
 
-    def _leave_to_workers(self) -> None:
-        """Leave uWSGI's master at once, or stopping workers would rely on it."""
-        runtime = self._runtime
-        if self._must_leave and runtime and HostView(runtime).has_replacement():
-            self._must_leave = False
+    def _drain_to_workers(self) -> None:
+        """Drain uWSGI's master at once, or workers that stop would rely on it."""
+        if self._must_drain and (runtime := self._runtime) and _has_workers(runtime):
+            self._must_drain = False
+            start_thread("drain", delay_forks()(self.drain))
+
+    def _leave_to_workers(self, runtime: Runtime) -> None:
+        if not self._is_leaving and _has_workers(runtime):
+            self._is_leaving = True
             start_thread("leave", delay_forks()(self.renew))
 
     def _check_caches(self, monitor: Monitor) -> None:
@@ -321,7 +329,7 @@ class Lifecycle:
             self._events.publish(event)
             me = None if (runtime := self._runtime) is None else runtime.me.host_id
             self._incidents.check_member(event.member, me)
-            self._leave_to_workers()
+            self._drain_to_workers()
         elif isinstance(event, Publish):
             self._gateways.deliver(*event)
         elif isinstance(event, MakeReport):
@@ -601,6 +609,11 @@ class Lifecycle:
         """Run the timers that are due after a test has moved the clock."""
         if (runtime := self._runtime) is not None:
             runtime.catch_up()
+
+
+def _has_workers(runtime: Runtime) -> bool:
+    """Return whether uWSGI's master has loaded the application, and is relieved."""
+    return bool(has_forked()) and HostView(runtime).has_replacement()
 
 
 # Strong references: a running node stays a member even if the application drops it.

@@ -149,7 +149,9 @@ CAUSES = {
 
 @pytest.fixture
 def script(make_node, cluster, tmp_path, monkeypatch):
-    """A node that has every task: that of a script with seeds."""
+    """A node that has every task: that of a script with seeds, in uWSGI's master."""
+    monkeypatch.setattr(lifecycle, "is_uwsgi_master", lambda: True)
+    monkeypatch.setattr(lifecycle, "has_forked", lambda: False)
     monkeypatch.setattr(lifecycle, "is_worker", lambda: False)
     monkeypatch.setattr(lifecycle, "WORKER_CHECK_SHARE", NEVER)
     monkeypatch.setattr("meshcache.memoized.monitor.MIN_CHECK_INTERVAL", NEVER)
@@ -188,18 +190,23 @@ def test_each_event_and_condition_runs_its_tasks_on_an_idle_node(
 
 
 @pytest.mark.slow
-def test_a_uwsgi_master_leaves_to_a_worker_without_waiting_for_a_task(
+def test_a_uwsgi_master_drains_to_a_worker_without_waiting_for_a_task(
     make_node, monkeypatch, until
 ):
     """A worker that stops meanwhile would leave the handover to it."""
+    monkeypatch.setattr(lifecycle, "has_forked", lambda: True)
+    make_node(host_lane=False)
     with monkeypatch.context() as in_master:
         in_master.setattr(lifecycle, "is_uwsgi_master", lambda: True)
-        master = make_node()
+        master = make_node().wait_ready(1, 30)
     master._runner.maintenance.stop(5.0)
 
     make_node()
 
-    until(lambda: master.state.name == "NEW")
+    until(lambda: not master.me.weight)
+    assert master._runtime.handle.has_retired(master.me.epoch)
+    master.cache("c").set("key", 1)
+    assert 1 == master.cache("c").get("key")
 
 
 @pytest.mark.slow

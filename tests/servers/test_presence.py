@@ -303,6 +303,25 @@ def test_django_without_the_app_is_told_to_add_it(shop, address, until):
     assert 'Add "meshcache" to INSTALLED_APPS' in read_log(shop)
 
 
+def test_a_uwsgi_master_can_write_while_it_loads_beside_another_process(shop, until):
+    (shop.at / "writing.py").write_text(
+        "import meshcache, time\n"
+        "from quiet_app import wsgi\n"
+        "for number in range(150):\n"
+        "    meshcache.Cache('things').set(number, 1)\n"
+        "    time.sleep(0.01)\n"
+    )
+    worker = "import meshcache as m, time; m.start(); open('up', 'x'); time.sleep(90)"
+    shop.start(["python", "-c", worker])
+    until((shop.at / "up").exists, 60)
+
+    command = UWSGI.replace("quiet_app", "writing").format(port=shop.port)
+    shop.start(command.split(), STYLE="flask")
+
+    until(lambda: "spawned uWSGI worker" in read_log(shop), 60)
+    assert "Traceback" not in read_log(shop)
+
+
 def test_command_starts_no_node(shop):
     program = (
         "import quiet_app, meshcache, time; time.sleep(1); print(meshcache.node())"

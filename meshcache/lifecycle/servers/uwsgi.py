@@ -34,6 +34,13 @@ def is_uwsgi_master() -> bool:
     return read is not None and read() == os.getpid()
 
 
+@rely_on("uWSGI")
+def has_forked() -> bool:
+    """Return whether this master has started a worker."""
+    pids = {worker["pid"] for worker in sys.modules["uwsgi"].workers()}
+    return bool(pids - {0, os.getpid()})
+
+
 def has_sub_interpreters() -> bool:
     """Return whether each mounted application gets an interpreter of its own."""
     options = getattr(sys.modules.get("uwsgi"), "opt", ())
