@@ -301,7 +301,12 @@ class Lifecycle:
     def _leave_to_workers(self, runtime: Runtime) -> None:
         if not self._is_leaving and _has_workers(runtime):
             self._is_leaving = True
-            start_thread("leave", delay_forks()(self.renew))
+            start_thread("leave", self._leave_until_next_use)
+
+    @delay_forks()
+    def _leave_until_next_use(self) -> None:
+        with self._lock:  # A call meanwhile must wait, because a write would fail.
+            self.renew()
 
     def _check_caches(self, monitor: Monitor) -> None:
         with suppress(RuntimeError):  # A cache was attached just now.

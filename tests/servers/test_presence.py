@@ -322,6 +322,25 @@ def test_a_uwsgi_master_can_write_while_it_loads_beside_another_process(shop, un
     assert "Traceback" not in read_log(shop)
 
 
+def test_a_thread_in_a_uwsgi_master_can_write_while_its_node_leaves(shop, until):
+    (shop.at / "writing.py").write_text(
+        "import meshcache, threading, time\n"
+        "from quiet_app import wsgi\n"
+        "def write():\n"
+        "    for number in range(200):\n"
+        "        meshcache.Cache('things').set(number, 1)\n"
+        "        time.sleep(0.01)\n"
+        "    print('written', flush=True)\n"
+        "threading.Thread(target=write).start()\n"
+    )
+    command = UWSGI.replace("quiet_app", "writing").format(port=shop.port)
+    shop.start(command.split(), STYLE="flask")
+
+    until(lambda: re.search("written|Traceback", read_log(shop)), 60)
+
+    assert "Traceback" not in read_log(shop)
+
+
 def test_command_starts_no_node(shop):
     program = (
         "import quiet_app, meshcache, time; time.sleep(1); print(meshcache.node())"
