@@ -233,9 +233,12 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
     until(lambda: len(list_nodes(other)) == stock.nodes and other.settled, 90)
     things, old = fill(other), list_nodes(other)
     moved = other.stats()["engine"]["partitions_moved"]
-    staying = int("dirty" in name)  # gunicorn 27 keeps its old dirty worker.
+    staying = int("dirty" in name)  # gunicorn 27 mostly keeps its old dirty worker.
 
     def has_reloaded():
+        # It reloads those last, and a stop meanwhile can leave one behind.
+        if "dirty" in name and "Dirty worker exited" not in read_log(shop):
+            return False
         nodes = list_nodes(other)
         return len(nodes) == stock.nodes and len(nodes & old) <= staying
 
