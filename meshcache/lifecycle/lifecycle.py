@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from enum import Enum
 from functools import partial
 from pathlib import Path
+from threading import current_thread
 from typing import Any, Final, Self, Unpack
 from weakref import WeakSet
 
@@ -77,7 +78,7 @@ from meshcache.runtime.metrics.incidents import IncidentLog
 from meshcache.runtime.runtime import EventCallback, Runtime, StoreChanged
 from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
-from meshcache.threads import CooperativeLock, start_thread
+from meshcache.threads import STACK_NAME, CooperativeLock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
 _log = Logger("meshcache.node")
@@ -113,7 +114,7 @@ class Lifecycle:
         self._drainer: Drainer | None = None
         self._stopped = False
         self._forked = False
-        self._alone = self._is_leaving = self._must_drain = False
+        self._alone = self._must_drain = False
         self._kind = ProcessKind.SCRIPT
         self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
@@ -127,6 +128,7 @@ class Lifecycle:
         self._cpu = CpuMonitor()
         self._readiness = Readiness()
         self._join_early_drain: Callable[[float], bool] | None = None
+        self._join_leave: Callable[[float], bool] | None = None
         watch_forks(self)
 
     def __repr__(self) -> str:
@@ -201,7 +203,7 @@ class Lifecycle:
         if self._alone:
             config = copy_config(config, host_lane=False)
         self._incidents, self._cpu = IncidentLog(), CpuMonitor()
-        self._is_leaving, self._must_drain, self._join_early_drain = False, False, None
+        self._must_drain, self._join_leave, self._join_early_drain = False, None, None
         is_asked = self._kind is ProcessKind.SERVING
         if is_asked or config.redis or config.memcached or is_worker():
             self._kind = ProcessKind.SERVING
@@ -299,14 +301,17 @@ class Lifecycle:
             start_thread("drain", delay_forks()(self.drain))
 
     def _leave_to_workers(self, runtime: Runtime) -> None:
-        if not self._is_leaving and _has_workers(runtime):
-            self._is_leaving = True
-            start_thread("leave", self._leave_until_next_use)
+        if not self._join_leave and _has_workers(runtime):
+            self._join_leave = start_thread("leave", delay_forks()(self.renew))
 
-    @delay_forks()
-    def _leave_until_next_use(self) -> None:
-        with self._lock:  # A call meanwhile must wait, because a write would fail.
-            self.renew()
+    def _await_leave(self) -> None:
+        """Wait while uWSGI's master leaves, because a write would fail meanwhile.
+
+        The leave itself waits for our threads, which run subscribers and log handlers.
+        """
+        join = self._join_leave
+        if join and not current_thread().name.startswith(f"{STACK_NAME}-"):
+            join(CLOSE_TIMEOUT)
 
     def _check_caches(self, monitor: Monitor) -> None:
         with suppress(RuntimeError):  # A cache was attached just now.
@@ -559,7 +564,7 @@ class Lifecycle:
         runner, self._runner, self._drainer = self._runner, None, None
         self._lock = CooperativeLock()
         self._readiness, self._join_early_drain = Readiness(), None
-        self._publisher, self._worker_check_at = None, 0.0
+        self._publisher, self._join_leave, self._worker_check_at = None, None, 0.0
         self._kind = ProcessKind.SCRIPT
         self._totals.after_fork_in_child()
         self._events.after_fork_in_child()
@@ -583,6 +588,7 @@ class Lifecycle:
 
     def attach(self, region: Attached) -> Runtime | None:
         """Bind *region* to the current runtime and all later ones; return it."""
+        self._await_leave()
         with self._lock:
             self._attached.add(region)
             self._totals.track(region.name, region.counters)
