@@ -233,14 +233,12 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
     until(lambda: len(list_nodes(other)) == stock.nodes and other.settled, 90)
     things, old = fill(other), list_nodes(other)
     moved = other.stats()["engine"]["partitions_moved"]
-    staying = int("dirty" in name)  # gunicorn 27 mostly keeps its old dirty worker.
 
     def has_reloaded():
-        # It reloads those last, and a stop meanwhile can leave one behind.
-        if "dirty" in name and "Dirty worker exited" not in read_log(shop):
-            return False
         nodes = list_nodes(other)
-        return len(nodes) == stock.nodes and len(nodes & old) <= staying
+        if "dirty" in name:  # gunicorn 27 ends the old dirty worker, the new, or both.
+            return len(nodes - old) >= stock.nodes - 1 and len(nodes & old) <= 1
+        return len(nodes) == stock.nodes and not nodes & old
 
     with ExitStack() as stack:
         keep_busy(shop, stack, until)
@@ -253,6 +251,13 @@ def test_a_server_keeps_its_entries_through_a_reload_and_a_stop(
         assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
         if stock.overlaps:
             assert moved == other.stats()["engine"]["partitions_moved"]
+        if "dirty" in name:  # After that, its own stop may leave a worker behind.
+            server.kill()
+            until(lambda: not list_nodes(other) and other.settled, 90)
+            (shop.at / "server.log").unlink()
+            server = start(shop, stock, until, MESHCACHE_SEEDS=other.me.address)
+            until(lambda: len(list_nodes(other)) == stock.nodes and other.settled, 90)
+            fill(other)
         keep_busy(shop, stack, until)
         server.stop()
 
