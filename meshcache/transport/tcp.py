@@ -268,5 +268,5 @@ def close_in_child(holder: Holder) -> None:
 def drop_inherited() -> None:
     """Close the registered descriptors in a forked child."""
     for holder in list(_holders):
-        with suppress(OSError):
+        with suppress(OSError, ValueError):  # gevent raises that for a closed socket.
             os.close(holder.detach())

@@ -7,6 +7,7 @@ import os
 import resource
 import socket
 import ssl
+import subprocess
 import sys
 import threading
 import time
@@ -327,3 +328,20 @@ def test_the_authority_is_the_certificate_that_release_0_1_presents():
     )
 
     assert signature == load_identity(KEY).authority[-64:].hex()
+
+
+@pytest.mark.slow
+def test_a_closed_socket_does_not_stop_the_cleanup_after_a_fork_under_gevent():
+    pytest.importorskip("gevent")
+    program = """
+from gevent import monkey; monkey.patch_all()
+import socket
+from meshcache.transport.tcp import close_in_child, drop_inherited
+sockets = [socket.socket() for _ in range(2)]
+for each in sockets:
+    close_in_child(each)
+sockets[0].close()
+drop_inherited()
+assert sockets[1].fileno() == -1
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
