@@ -78,7 +78,7 @@ from meshcache.runtime.metrics.incidents import IncidentLog
 from meshcache.runtime.runtime import EventCallback, Runtime, StoreChanged
 from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
-from meshcache.threads import STACK_NAME, CooperativeLock, start_thread
+from meshcache.threads import STACK_NAME, CooperativeLock, is_patched, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
 _log = Logger("meshcache.node")
@@ -308,8 +308,9 @@ class Lifecycle:
         """Wait while uWSGI's master leaves, because a write would fail meanwhile.
 
         The leave itself waits for our threads, which run subscribers and log handlers.
+        Under gevent those have no names, so no thread waits.
         """
-        join = self._join_leave
+        join = None if is_patched("threading") else self._join_leave
         if join and not current_thread().name.startswith(f"{STACK_NAME}-"):
             join(CLOSE_TIMEOUT)
 
