@@ -19,20 +19,23 @@ previous, start = test_upgrade.previous, test_upgrade.start
 # With the forms of all the others on record, the previous release takes seconds for
 # each of these. Their keys are in the record.
 SLOW = {"long vector", "long tuple"}
-KEPT, ALL = (
-    [n for n in each if n not in SLOW] for each in (calls.KEPT, calls.ARGUMENTS)
+ALL = [name for name in calls.ARGUMENTS if name not in SLOW]
+RECORDS = Path(__file__).with_name("calls")
+
+
+@pytest.mark.parametrize(
+    ("release", "names"),
+    [(test_upgrade.RELEASE_0_9, calls.KEPT), (test_upgrade.PREVIOUS, calls.ARGUMENTS)],
+    ids=["0.9", "previous"],
 )
-RECORD = Path(__file__).with_name("calls") / "60bf99f.json"
-
-
-def test_calls_have_the_keys_that_the_previous_release_recorded():
-    recorded = json.loads(RECORD.read_text())
+def test_calls_have_the_keys_that_a_release_recorded(release, names):
+    recorded = json.loads((RECORDS / f"{release}.json").read_text())
     current = json.loads(subprocess.check_output([sys.executable, calls.__file__]))
     # A key's variant includes the bytecode, which each Python has in its own way.
     start = 0 if recorded["python"] == current["python"] else 19
 
-    assert {name: recorded["keys"][name][start:] for name in calls.KEPT} == {
-        name: current["keys"][name][start:] for name in calls.KEPT
+    assert {name: recorded["keys"][name][start:] for name in names} == {
+        name: current["keys"][name][start:] for name in names
     }
 
 
@@ -56,7 +59,7 @@ def test_results_and_invalidations_cross_both_ways(start, previous, identity, ow
 
     for loader, other in (both, both[::-1]):
         assert {} == load(loader, 1, ALL)
-        assert {} == load(other, 2, KEPT)
+        assert {} == load(other, 2, ALL)
         loader("functions[0](8)")
 
         other(f"calls.invalidate(functions, {ALL})")

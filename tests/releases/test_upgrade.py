@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = "60bf99f"
+PREVIOUS = "bb1b0a8"
+RELEASE_0_9 = "60bf99f"
 RELEASE_0_8 = "f569fa0"
 RELEASE_0_7 = "3e7dc1e"
 RELEASE_0_6 = "c42d1e7"
@@ -67,7 +68,7 @@ def previous(pytestconfig):
     scope="module",
     params=[
         *(RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4),
-        *(RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, PREVIOUS),
+        *(RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, RELEASE_0_9, PREVIOUS),
     ],
 )
 def earlier(request, pytestconfig):
