@@ -1,9 +1,15 @@
 """The marks of cleared caches, which are exact in the same way as those of tags.
 
-A clear is marked in a sketch of its own, which may also cover other caches by mistake,
-and as a tag in the exact table of recent tags (tags.py). A stored entry is cleared if
-both say so. That table forgets a mark after an epoch or two, so before then the clears
-are *settled*: a sweep of the whole store retires the entries that they cover.
+Clearing a cache visits no entry. It leaves a *mark*: the cache's name and a version,
+up to which its entries are dead. Readers compare an entry's version with the marks.
+
+Each mark goes to two places. The *sketch* never forgets one, but names share its slots,
+so it may also cover other caches by mistake. The table of recent tags (tags.py) is
+exact, but forgets. A stored entry is cleared if both say so.
+
+That table starts a new *epoch* whenever its rows are used up, and forgets a mark after
+an epoch or two. So before then the clears are *settled*: a sweep of the whole store
+retires the entries that they cover, and their marks are no longer needed.
 
 The sketch decides alone while the table may lack a clear that is not settled:
 
@@ -30,6 +36,9 @@ The last is 0 if all are settled, and `_IN_DOUBT` after a mark of release 0.9.""
 
 _EPOCHS_KEPT: Final = 3
 _IN_DOUBT: Final = 1
+_FULL: Final = 1.0
+_THREE_QUARTERS: Final = 0.75
+"""Shares of an epoch's rows that are in use."""
 _SALT: Final = 0x9E37_79B9_7F4A_7C15
 """Tells a cache's name from a tag with the same text."""
 _U64: Final = 2**64 - 1
@@ -79,33 +88,37 @@ class Clears(Sketch):
         return sent < self._tags.exact_from and self.covers(sent, names)
 
     def _is_exact(self) -> bool:
-        return not self._has_foreign_mark() and self._count_epochs_left(4) > 0
+        return not self._has_foreign_mark() and self._count_epochs_left() > 0
 
     def _has_foreign_mark(self) -> bool:
         return self.moves & ~1 > self._state[_OWN_MOVES]
 
-    def _count_epochs_left(self, quarters: int) -> int:
+    def _count_epochs_left(self, *, ending_at: float = _FULL) -> int:
         """Return in how many more epochs the table has all clears that are unsettled.
 
-        The current one counts until so many *quarters* of its rows are used.
+        The current one counts until the share *ending_at* of its rows is used.
         """
         state, until = self._tags.state, self._state[_EXACT_UNTIL]
-        is_ending = 4 * state[TagWord.COUNT] >= quarters * self._tags.capacity
-        return until - 1 - is_ending - state[TagWord.EPOCH] if until else _EPOCHS_KEPT
+        if not until:  # All are settled.
+            return _EPOCHS_KEPT
+        is_ending = state[TagWord.COUNT] >= ending_at * self._tags.capacity
+        left = until - 1 - state[TagWord.EPOCH]
+        return left - 1 if is_ending else left
 
     @property
     def should_settle(self) -> bool:
         """Whether the marks are not exact, or have reached their last epoch."""
-        return self._has_foreign_mark() or self._count_epochs_left(4) <= 1
+        return self._has_foreign_mark() or self._count_epochs_left() <= 1
 
     def is_expiring(self) -> bool:
         """Return whether the marks are exact, and have reached their last epoch."""
-        return self._count_epochs_left(4) == 1 and not self._has_foreign_mark()
+        return self._count_epochs_left() == 1 and not self._has_foreign_mark()
 
     @property
     def must_settle(self) -> bool:
         """Whether the marks are exact, and the table is about to forget one."""
-        return self._count_epochs_left(3) <= 0 and self._is_exact()
+        is_due = self._count_epochs_left(ending_at=_THREE_QUARTERS) <= 0
+        return is_due and self._is_exact()
 
     def mark(self, tags: Iterable[int], version: int) -> None:
         """Clear the caches whose names have the hashes *tags*, up to *version*."""

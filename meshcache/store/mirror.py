@@ -37,8 +37,8 @@ from meshcache.store.rings import FULL, RESERVE, TOO_LARGE
 SLOTS_PER_STEP: Final = 1 << 15
 
 _SPARE_PART: Final = 64
-"""Old entries leave four such parts of the target's main ring free, or three if they
-are reserved. Those written during the copy leave two fewer, and locks leave none."""
+"""The copy keeps a few 64ths of the new main ring free, so that later and more valuable
+entries still fit."""
 
 
 class Round(NamedTuple):
@@ -90,7 +90,8 @@ def mirror(
             is_lock = account_of(source.metas[offset]) == PINNED
             if code >= RESERVE or (code and is_lock and terms.is_last):
                 return slot, max(code, TOO_LARGE), lost
-            lost += terms.is_last and stored == target.count_entries()
+            if terms.is_last and stored == target.count_entries():
+                lost += 1
         if terms.is_last and not placed[slot]:
             source.raise_removed(offset)
     return end, 0, lost
@@ -128,8 +129,8 @@ def _copy(
     worth = source.accounts.judge(source.metas[offset])
     ring, code = target.small, target.small.test_fit(size, 0)
     if code == FULL:
-        ring, is_recent = target.main, entry.version > terms.since
-        parts = (4 - 2 * is_recent - (worth == Worth.RESERVED)) * (worth < Worth.LOCK)
+        ring = target.main
+        parts = _count_spare_parts(worth, is_recent=entry.version > terms.since)
         spare = ring.words[Ring.SIZE] // _SPARE_PART * parts
         code = ring.test_fit(size, max(ring.slack, spare))
     if code:
@@ -146,6 +147,14 @@ def _copy(
     target.accounts.note_write(row, terms.now)
     target.link(slot, hashed, copied, use, tagged=bool(tags_of(entry.value)))
     return 0, copied
+
+
+def _count_spare_parts(worth: int, *, is_recent: bool) -> int:
+    """Return how many 64ths an entry leaves free. A recent one came during the copy."""
+    if worth == Worth.LOCK:
+        return 0
+    parts = 3 if worth == Worth.RESERVED else 4
+    return parts - 2 if is_recent else parts
 
 
 def _displace(target: Entries, first: int, worth: int) -> int:
