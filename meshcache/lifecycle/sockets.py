@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -19,17 +20,24 @@ _UNCHANGED: Final = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
 """For this type, Python does not apply its default timeout to the descriptor."""
 
 
+def _list_descriptors() -> Iterable[int]:
+    for directory in _DESCRIPTORS:
+        try:
+            return map(int, os.listdir(directory))  # noqa: PTH208 - names
+        except OSError as error:
+            if error.errno == errno.EMFILE:  # None is left to list them: all are open.
+                return range(os.sysconf("SC_OPEN_MAX"))
+    return ()
+
+
 def _find_sockets(is_wanted: Callable[[Socket], bool]) -> list[int]:
-    directory = next((d for d in _DESCRIPTORS if d.is_dir()), None)
-    if directory is None:
-        return []
     found = []
-    for name in os.listdir(directory):  # noqa: PTH208 - names
+    for fd in _list_descriptors():
         with suppress(OSError):
-            borrowed = Socket(-1, _UNCHANGED, 0, int(name))
+            borrowed = Socket(-1, _UNCHANGED, 0, fd)
             try:
                 if is_wanted(borrowed):
-                    found.append(int(name))
+                    found.append(fd)
             finally:
                 borrowed.detach()
     return found
