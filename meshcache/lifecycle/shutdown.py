@@ -6,7 +6,8 @@ killed. The server gives `Notice` of what can still happen, and of how much time
 left. The process keeps serving while it passes through these states:
 
     state           waits until                        at most
-    AWAIT_EXIT      the server lets this process exit  EXIT_DELAY
+    AWAIT_EXIT      the server lets this process exit, EXIT_DELAY
+                    or has ended a busy sibling
     AWAIT_WORKER    a new worker has joined the host   REPLACEMENT_TIMEOUT to appear,
                                                        LOADING_TIMEOUT to load
     AWAIT_HOST      other hosts have room, and a new   REPLACEMENT_TIMEOUT for each
@@ -71,6 +72,8 @@ class Expect(Flag):
     """A host may be starting in place of this one."""
     SIBLINGS_STOP = auto()
     """All workers are stopping, and the first exit would end the others."""
+    SIBLING_DIES = auto()
+    """The server may be ending a busy worker right now, with no time to hand over."""
 
 
 TOLD: Final = Expect.LOADING_WORKER | Expect.NEW_HOST
@@ -195,7 +198,8 @@ class Shutdown:
         self._leave_at = notice.deadline - min(LEAVE_TIMEOUT, LEAVE_SHARE * seconds)
         self.cutoff = self._leave_at - min(SWITCH_SECONDS, SWITCH_SHARE * seconds)
         self._waits_end_at = now + WAIT_SHARE * (self.cutoff - now)
-        awaits_exit = Expect.EXIT in notice.expects and seconds > CLOSE_TIMEOUT
+        exits = notice.expects & (Expect.EXIT | Expect.SIBLING_DIES)
+        awaits_exit = exits and seconds > CLOSE_TIMEOUT
         self._exit_due_at = now + EXIT_DELAY if awaits_exit else now
         self._replacement_due_at = self._exit_due_at + REPLACEMENT_TIMEOUT
         self._entered_at = self._moved_at = self._had_taker_at = now
@@ -214,7 +218,10 @@ class Shutdown:
         may_wait = now < self._waits_end_at
         match self.stage:
             case Stage.AWAIT_EXIT:
-                waits = now < self._exit_due_at
+                waits = now < self._exit_due_at and (
+                    Expect.EXIT in self._expects
+                    or not (view.is_alone() or view.is_last())
+                )
             case Stage.AWAIT_WORKER:
                 waits = self._awaits_worker(view, now) and may_wait
             case Stage.AWAIT_HOST:

@@ -283,6 +283,52 @@ def test_a_server_that_could_lose_entries_names_the_option(shop, address, until,
     until(lambda: any(option in line for line in find_warnings()), 60)
 
 
+BUSY = {
+    # The server, and the signal that stops it.
+    "uwsgi-timer": (Stock(UWSGI, "timer"), signal.SIGTERM),
+    "uwsgi-die-on-term": (Stock(MASTER), signal.SIGTERM),
+    "uwsgi-quick": (Stock(UWSGI), signal.SIGINT),
+    "gunicorn-quick": (Stock(GUNICORN + "stock_app:wsgi"), signal.SIGQUIT),
+    "gunicorn-kills": (
+        Stock(GUNICORN + "--graceful-timeout 2 stock_app:wsgi"),
+        signal.SIGTERM,
+    ),
+    "uvicorn": (
+        Stock("uvicorn --port {port} --workers 2 stock_app:asgi"),
+        signal.SIGTERM,
+    ),
+    "hypercorn": (
+        Stock("hypercorn --bind 127.0.0.1:{port} --workers 2 stock_app:asgi"),
+        signal.SIGTERM,
+    ),
+    "granian": (Stock(GRANIAN + "--interface wsgi stock_app:wsgi"), signal.SIGINT),
+    "celery-cold": (Stock(CELERY + "-c 2"), signal.SIGQUIT),
+}
+
+
+@pytest.mark.release_unless(name=["uwsgi-timer"])
+@pytest.mark.parametrize("name", BUSY)
+def test_an_idle_worker_does_not_rely_on_a_busy_one_that_the_stop_ends(
+    shop, other, until, name
+):
+    stock, number = BUSY[name]
+    server = start(shop, stock, until, MESHCACHE_SEEDS=other.start().me.address)
+    until(lambda: len(list_nodes(other)) == stock.nodes and other.settled, 90)
+    things = fill(other)
+
+    with ExitStack() as stack:
+        if stock.habits == "timer":
+            (shop.at / "due").touch()
+            until((shop.at / "requested").exists, 60)
+        else:
+            keep_busy(shop, stack, until)
+        server.signal(number)
+        server.process.wait(60)
+
+    until(lambda: count_owners(other) == 1 and other.settled, 60)
+    assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
+
+
 SHORT_WAIT = """
 from meshcache.engine.cluster import joining
 joining.BOOTSTRAP_TIMEOUT = 8.0

@@ -114,11 +114,18 @@ def is_spooler() -> bool:
 
 @rely_on("uWSGI")
 def read_notice() -> Notice | None:
-    """Return the notice of a worker that is exiting."""
+    """Return the notice of a worker that is exiting.
+
+    uWSGI skips `atexit` in a worker that it ends in a timer, or with `die-on-term` in a
+    request. That takes a moment, in which it still looks like one that will hand over.
+    """
     if not (number := find_worker()):
         return None
     uwsgi = sys.modules["uwsgi"]
-    served = uwsgi.workers()[number - 1]["delta_requests"]
+    workers = [*uwsgi.workers()]
+    served = workers.pop(number - 1)["delta_requests"]
     if 0 < int(_read_option("max-requests")) <= served:
         return Notice(RECYCLED if uwsgi.numproc > 1 else Expect.NOTHING)
+    if any(each["status"].startswith((b"busy", b"sig")) for each in workers):
+        return Notice(UNEXPLAINED | Expect.SIBLING_DIES)
     return Notice(UNEXPLAINED if uwsgi.numproc > 1 else TOLD)

@@ -50,6 +50,16 @@ if "postfork" in HABITS:
     import uwsgidecorators
 
     uwsgidecorators.postfork(note_fork)
+if "timer" in HABITS:
+    import uwsgidecorators
+
+    @uwsgidecorators.timer(1)
+    def remind(_):
+        if Path("due").exists():
+            Path("due").unlink()
+            work(5)
+
+
 if "hook" in HABITS:
     sys.modules["uwsgi"].post_fork_hook = note_fork
 if "spools" in HABITS:
