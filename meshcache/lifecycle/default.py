@@ -7,6 +7,7 @@ application first asks for the default node.
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import time
@@ -39,7 +40,7 @@ from meshcache.lifecycle.servers.workers import (
     watch_server,
     watcher,
 )
-from meshcache.lifecycle.upgrades import watch_for_mixed_versions
+from meshcache.lifecycle.upgrades import warn_of_replaced_packages
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
 from meshcache.runtime.loading.loaders import Loader
@@ -73,7 +74,7 @@ class _Default:
         """Replace the lock, which a thread of the parent may hold."""
         self.lock = CooperativeLock()
         watcher.is_running = watcher.has_served = False
-        watch_for_mixed_versions()
+        warn_of_replaced_packages()
         if self.has_caches:  # A master that has loaded the application may have forked.
             watch_server(_start_when_serving, is_forked=True)
 
@@ -127,9 +128,18 @@ def start_with_worker() -> None:
     """Have the default node start once this process, or each of its workers, serves."""
     if not _default.has_caches and is_preloading():
         derive_keys()
+    if not _default.has_caches and "meshcache.preload" in sys.modules:
+        _enable_loggers()
     _default.has_caches = True
     if not watcher.is_running:
         watch_server(_start_when_serving, is_forked=False)
+
+
+def _enable_loggers() -> None:
+    """Undo `disable_existing_loggers`, which hits ours only because of the preload."""
+    for name, logger in logging.root.manager.loggerDict.copy().items():
+        if name.partition(".")[0] == "meshcache" and isinstance(logger, logging.Logger):
+            logger.disabled = False
 
 
 @hide_locals
@@ -159,7 +169,7 @@ def _start_when_serving(is_serving: IsServing) -> None:
         _start_in_worker()
         return
     if has_network_settings():
-        stop_with_uvicorn(_hand_over_before_sigterm)
+        stop_with_uvicorn(_hand_over_before_sigterm, is_clustered=True)
     start_greenlet(lambda: _wait_and_start(is_serving or (lambda: True)))
 
 

@@ -5,7 +5,6 @@ Caches depend only on this class. `Node` adds the methods for inspecting the clu
 
 from __future__ import annotations
 
-import atexit
 import os
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
@@ -42,6 +41,7 @@ from meshcache.lifecycle.readiness import Readiness
 from meshcache.lifecycle.runners import create_runner
 from meshcache.lifecycle.servers.apache import warn_of_large_cache
 from meshcache.lifecycle.servers.notices import (
+    call_at_exit,
     follow_server,
     is_server_stopping,
     read_notice,
@@ -239,7 +239,7 @@ class Lifecycle:
         if runner.has_sockets:
             self._gateways.open(self, self.config)
         follow_server(_stop_all, _stop_after_job, stop_before_sigterm, _drain_all)
-        stop_with_uvicorn(stop_before_sigterm)
+        stop_with_uvicorn(stop_before_sigterm, is_clustered=bool(self.config.seeds))
         runner.maintenance.add(self._list_tasks(runner, self._publisher))
         self._must_drain = is_uwsgi_master()
         self._drain_to_workers()
@@ -503,8 +503,8 @@ class Lifecycle:
         loaders are not awaited. Afterwards, reads run their loaders without caching and
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
-        notice = read_notice().narrow(Expect.SIBLINGS_STOP, monotonic() + timeout)
-        return self._stop(notice)
+        possible = Expect.SIBLINGS_STOP | Expect.SIBLING_DIES
+        return self._stop(read_notice().narrow(possible, monotonic() + timeout))
 
     @defer_logs()
     def _stop(self, notice: Notice) -> int:
@@ -637,12 +637,14 @@ def running() -> list[Lifecycle]:
     return list(_running)
 
 
-@atexit.register
 def _stop_all() -> None:
     """Leave gracefully at exit, so that peers need not detect a failure."""
     for node in list(_running):
         node.stop_at_exit()
     finish_logs()
+
+
+call_at_exit(_stop_all)
 
 
 def _drain_all() -> None:

@@ -41,6 +41,37 @@ def test_a_garbage_collection_during_the_check_does_not_freeze_the_process():
     assert 0 == subprocess.call([sys.executable, "-c", COLLECT_AT_EACH_ALLOCATION])
 
 
+NO_DESCRIPTORS = """
+import os, resource, socket, time, meshcache
+
+pages = meshcache.Cache("pages")  # From now on, a thread watches for a server.
+server, files = socket.socket(), []
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+try:
+    while True:
+        files.append(open(os.devnull))
+except OSError:
+    time.sleep(1)
+files.clear()
+server.bind(("127.0.0.1", 0))
+server.listen()
+while not meshcache.lifecycle.lifecycle.running():
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_worker_joins_although_its_descriptors_had_run_out(cluster, free_port):
+    address = f"127.0.0.1:{free_port()}"
+    env = os.environ | {"MESHCACHE_CLUSTER": cluster, "MESHCACHE_BIND": address}
+    command = [sys.executable, "-c", NO_DESCRIPTORS]
+
+    done = subprocess.run(command, env=env, capture_output=True, timeout=30, check=True)
+
+    assert b"Traceback" not in done.stderr
+
+
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_the_check_leaves_the_garbage_collector_as_it_was(is_enabled, request):
     request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
@@ -170,16 +201,20 @@ def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected
     """An application that raises it is called from uvicorn's protocols."""
     raised, stops = [], []
     monkeypatch.setattr(uvicorn._Hook, "is_installed", False)
+    monkeypatch.setattr(uvicorn._Hook, "stop", None)
+    monkeypatch.setitem(sys.modules, "uvicorn", SimpleNamespace())
     monkeypatch.setattr(signal, "raise_signal", raised.append)
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_IGN)
-    uvicorn.stop_with_uvicorn(stops.append)
+    uvicorn.stop_with_uvicorn(stops.append, is_clustered=False)
 
     exec("signal.raise_signal(signal.SIGTERM)", {"__name__": module, "signal": signal})
 
     assert ([signal.SIGTERM], expected) == (raised, stops)
 
 
-def test_raise_signal_still_behaves_like_a_builtin(node):
+def test_raise_signal_still_behaves_like_a_builtin(monkeypatch):
+    monkeypatch.setattr(signal, "raise_signal", uvicorn._Hook(print))
+
     class Sender:
         send = signal.raise_signal
 

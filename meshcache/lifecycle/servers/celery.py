@@ -40,18 +40,24 @@ def call_in_workers(on_worker: Callable[[Callable[[], bool]], None]) -> None:
     signals.worker_ready.connect(on_ready, weak=False)
 
 
-@cache
 @rely_on("Celery")
 def call_at_exit(stop: Callable[[], None], pause: Callable[[], None]) -> bool:
-    """Call *stop* as a pool's process ends, and *pause* as the main one does."""
+    """Call *stop* as a pool's process ends, and *pause* as the main one does.
+
+    Each call moves them behind the application's receivers, which may use a cache.
+    """
 
     def on_exit(exitcode: object = None, **_: object) -> None:
         _Exit.status = exitcode
         stop()
 
     signals = sys.modules["celery.signals"]
-    signals.worker_process_shutdown.connect(on_exit, weak=False)
-    signals.worker_shutdown.connect(lambda **_: pause(), weak=False)
+    for signal, receiver in (
+        (signals.worker_process_shutdown, on_exit),
+        (signals.worker_shutdown, lambda **_: pause()),
+    ):
+        signal.disconnect(dispatch_uid=__name__)
+        signal.connect(receiver, weak=False, dispatch_uid=__name__)
     return True
 
 

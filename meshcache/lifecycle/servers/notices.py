@@ -7,11 +7,13 @@ server running, and before the first that found it stopping. `_Checked` has both
 
 from __future__ import annotations
 
+import atexit
+import logging
 import os
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import NoReturn, TypeAlias, final
+from typing import Final, NoReturn, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.lifecycle.servers import (
@@ -23,15 +25,46 @@ from meshcache.lifecycle.servers import (
     uvicorn,
     uwsgi,
 )
-from meshcache.lifecycle.servers.stacks import is_in, list_calls
+from meshcache.lifecycle.servers.stacks import is_in, list_calls, list_own_calls
 from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
 
 _Hook: TypeAlias = Callable[[], None]
+
+_FORKS: Final = (
+    "multiprocessing.popen_fork.",
+    "multiprocessing.forkserver.",
+    "billiard.",
+)
+"""Prefixes of the calls that end a child with `os._exit`. A spawned one exits."""
+_LAST_PRIORITY: Final = -1000
 
 
 @final
 class _Checked:
     running_at, stopping_at = 0.0, NEVER
+    is_exiting = False
+
+
+def call_at_exit(stop: _Hook) -> None:
+    """Call *stop* after all functions of `atexit`, whenever they were registered.
+
+    Those run in reverse order, and none can be put first. But CPython releases their
+    arguments after the last has run, while other threads still work.
+    """
+
+    class Last:
+        def __del__(self) -> None:
+            try:
+                stop()
+            finally:
+                logging.shutdown()
+
+    def begin_exit() -> None:
+        _note_exit()
+        atexit.unregister(logging.shutdown)  # The stop may have to warn.
+        atexit.register(id, Last())
+
+    atexit.register(begin_exit)
 
 
 def follow_server(stop: _Hook, stop_job: _Hook, pause: _Hook, drain: _Hook) -> None:
@@ -44,6 +77,7 @@ def follow_server(stop: _Hook, stop_job: _Hook, pause: _Hook, drain: _Hook) -> N
         drain: hands the entries over, and leaves the nodes running.
     """
     _Checked.running_at, _Checked.stopping_at = monotonic(), NEVER
+    _Checked.is_exiting = False
     calls = list_calls()
     gunicorn.find_worker(calls)
     hypercorn.read_notice()  # This warns now if its release is unknown.
@@ -56,9 +90,25 @@ def follow_server(stop: _Hook, stop_job: _Hook, pause: _Hook, drain: _Hook) -> N
     is_hooked = "celery.signals" not in sys.modules or celery.call_at_exit(stop, pause)
     if not is_hooked or is_in(calls, "gunicorn.dirty.worker."):
         _stop_before_os_exit(stop)
-    for name in ("multiprocessing.util", "billiard.util"):
-        if (util := sys.modules.get(name)) is not None:
-            util.Finalize(None, stop, exitpriority=0)
+    is_child = _is_child("multiprocessing.process") or _is_child("billiard.process")
+    if is_child and (util := sys.modules.get("multiprocessing.util")):
+        util.Finalize(None, _note_exit, exitpriority=0)
+        util.Finalize(None, _end_child, (stop,), exitpriority=_LAST_PRIORITY)
+
+
+def _is_child(module: str) -> bool:
+    find = getattr(sys.modules.get(module), "current_process", None)
+    return find is not None and find().name != "MainProcess"
+
+
+def _note_exit() -> None:
+    """Let the handover begin without the exit, if the rest of that is slow."""
+    _Checked.is_exiting = True
+
+
+def _end_child(stop: _Hook) -> None:
+    if is_in(list_own_calls(), *_FORKS):
+        stop()
 
 
 @cache
@@ -75,9 +125,10 @@ def _stop_before_os_exit(stop: _Hook) -> None:
 
 
 def is_server_stopping() -> bool:
-    """Return whether the server has got its signal, and is finishing its work."""
+    """Return whether the server has got its signal, or the exit has begun."""
     now = monotonic()
     is_stopping = gunicorn.is_stopping() or uvicorn.is_stopping() or rq.is_stopping()
+    is_stopping = is_stopping or _Checked.is_exiting
     _Checked.stopping_at = min(_Checked.stopping_at, now) if is_stopping else NEVER
     if not is_stopping:
         _Checked.running_at = now

@@ -8,12 +8,15 @@ our own would be among those that uvicorn replaces.
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import final
+from importlib.util import find_spec
+from typing import ClassVar, final
 
 from meshcache.lifecycle.servers.signals import find_sigterm_receiver, rely_on
 from meshcache.lifecycle.servers.stacks import is_in, list_own_calls
+from meshcache.lifecycle.servers.workers import is_in_server
 
 
 @final
@@ -21,6 +24,7 @@ class _Hook:
     """Replaces `signal.raise_signal`. Like that, it can be pickled and is no method."""
 
     is_installed = is_running = False
+    stop: ClassVar[Callable[[bool], None] | None] = None
 
     def __init__(self, stop: Callable[[bool], None]) -> None:
         update_wrapper(self, signal.raise_signal)
@@ -40,17 +44,30 @@ class _Hook:
         self._raise_now(number)
 
 
-def stop_with_uvicorn(stop: Callable[[bool], None]) -> None:
+def stop_with_uvicorn(stop: Callable[[bool], None], *, is_clustered: bool) -> None:
     """Have uvicorn call *stop* before it raises SIGTERM, with whether that is fatal.
 
-    Every process gets the hook, because a script may import uvicorn at any time.
+    A script may import uvicorn later, which `is_stopping` notices at a heartbeat. One
+    that *is_clustered* would lose its entries in a stop before that, so it gets the
+    hook now if uvicorn is installed.
     """
-    if not _Hook.is_installed:
-        _Hook.is_installed, signal.raise_signal = True, _Hook(stop)
+    _Hook.stop = _Hook.stop or stop
+    if "uvicorn" in sys.modules or (
+        is_clustered and not is_in_server() and find_spec("uvicorn")
+    ):
+        _install_hook()
+
+
+def _install_hook() -> None:
+    if _Hook.stop and not _Hook.is_installed:
+        _Hook.is_installed = True
+        signal.raise_signal = _Hook(_Hook.stop)
 
 
 @rely_on("uvicorn")
 def is_stopping() -> bool:
     """Return whether uvicorn has got a signal to stop."""
+    if "uvicorn" in sys.modules:
+        _install_hook()
     server = find_sigterm_receiver("uvicorn.server")
     return _Hook.is_running or bool(server and server._captured_signals)  # noqa: SLF001
