@@ -34,10 +34,10 @@ import os
 import random
 import sys
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import permutations, product
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import msgpack
@@ -45,14 +45,17 @@ import msgpack
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import EARLIEST_VERDICT
+from meshcache.engine.engine import Engine
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.sets import States
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.sets import both
 from meshcache.store.partitions import State
+from meshcache.store.store import Store
 from meshcache.testing.invariants import InvariantBroken
-from meshcache.testing.network import Conditions
+from meshcache.testing.network import Arrival, Conditions
+from meshcache.testing.simulator import Seat
 from tests.engine.world import IDLE_SECONDS, World, simulated_runtime
 
 CHANGES = (
@@ -96,6 +99,14 @@ class Key:
     may_be_lost: bool = False
 
     @property
+    def full(self) -> bytes:
+        return full_key(b"sweep\0", self.name)[0]
+
+    @property
+    def hash(self) -> int:
+        return key_hash(self.full)
+
+    @property
     def current(self) -> list[int | None]:
         return [value for value, until in self.valid_until.items() if until == NEVER]
 
@@ -108,6 +119,49 @@ class Tally(Key):
     attempts: int = 0
 
 
+class Hold:
+    """Delays some *kinds* of messages until `release`, so that a passing state lasts.
+
+    A kind is the class of a message, or the number of a direct request.
+    """
+
+    def __init__(self, scene: Scene, *kinds, by: str = "", to: str = "") -> None:
+        self.simulator, self.is_released = scene.simulator, False
+        self.held: list[tuple[Seat, Seat, Any]] = []
+        network, seats = scene.simulator.network, scene.simulator.seats
+        deliver = network.deliver
+
+        def intercept(now: float):
+            event = deliver(now)
+            if self.is_released or not isinstance(event, Arrival):
+                return event
+            sender, receiver = seats[int(event.route.owner)], seats[int(event.owner)]
+            message = event.message
+            kind = message[0] if isinstance(message, bytes) else type(message)
+            if kind in kinds and by in {"", sender.host} and to in {"", receiver.host}:
+                self.held.append((sender, receiver, message))
+                return None
+            return event
+
+        network.deliver = intercept
+
+    @property
+    def messages(self) -> list[Any]:
+        return [message for _, _, message in self.held]
+
+    def release(self) -> None:
+        """Send the messages on, except those of processes that have ended."""
+        self.is_released = True
+        network, now = self.simulator.network, self.simulator.now
+        for sender, receiver, message in self.held:
+            if not (sender.running and receiver.running):
+                continue
+            if isinstance(message, bytes):
+                network.send_direct(sender.name, receiver.name, message, now)
+            else:
+                network.send(sender.name, receiver.address, message, now)
+
+
 class Scene:
     """One play of a change.
 
@@ -115,13 +169,19 @@ class Scene:
     """
 
     def __init__(
-        self, world, change: str | None, seed: int, *, is_busy: bool = False
+        self,
+        world,
+        change: str | None,
+        seed: int,
+        *,
+        is_busy: bool = False,
+        hosts: int = 0,
     ) -> None:
         self.rng = random.Random(f"{seed} sweep")
         self.is_busy = is_busy
         self.mesh = mesh = world(seed, replicas=1)
         self.simulator = mesh.simulator
-        hosts = 3 if change in {"join", "restart", "return", None} else 4
+        hosts = hosts or (3 if change in {"join", "restart", "return", None} else 4)
         mesh.start(2 * hosts if is_busy else hosts + 1, hosts)
         self.untouched = [Key(f"untouched:{n}") for n in range(UNTOUCHED)]
         self.changing = [
@@ -154,6 +214,15 @@ class Scene:
 
     def nodes(self, hosts) -> list[int]:
         return [seat.index for seat in self.simulator.running() if seat.host in hosts]
+
+    def store(self, host: str) -> Store:
+        return self.mesh.places[host].store
+
+    def engine(self, host: str) -> Engine:
+        return self.simulator.seats[self.mesh.node_on(host)].machine
+
+    def list_served(self, host: str, keys: list[Key]) -> list[Key]:
+        return [key for key in keys if self.store(host).accepts_writes(key.hash)]
 
     async def fill(self, seat) -> None:
         keys = self.untouched + self.changing + self.alone + self.tallies
@@ -267,6 +336,13 @@ class Scene:
             )
             self.simulator.advance(tick)
 
+    def work_until(self, state: str, is_reached, within: float = 10.0) -> None:
+        """Let the applications run until the cluster is in the described *state*."""
+        end = self.simulator.now + within
+        while not is_reached():
+            assert self.simulator.now < end, f"not reached in {within} s: {state}"
+            self.work(TICK, LOW_RATE)
+
     def await_settled(self) -> None:
         self.simulator.advance_until(self.mesh.settled, within=60.0, every=0.25)
 
@@ -339,7 +415,7 @@ class Scene:
 
     def read_stores(self, key: Key) -> dict[str, bytes]:
         """Return the stored value of a key on each host that has one."""
-        full, found = full_key(b"sweep\0", key.name)[0], {}
+        full, found = key.full, {}
         for seat in self.simulator.running():
             store = self.mesh.places[seat.host].store
             if entry := store.get_any_state(full, self.simulator.now + seat.clock):
@@ -392,6 +468,13 @@ class Scene:
         return found
 
     def suffer(self, victim: str, fault: str) -> None:
+        """Fail a host, and check every key during the fault and after it."""
+        with self.suffering(victim, fault):
+            pass
+
+    @contextmanager
+    def suffering(self, victim: str, fault: str):
+        """Do `suffer`, and run the block once the fault has begun."""
         if self.first_failure:
             first, holders = self.first_failure
             for key in holders:
@@ -417,7 +500,9 @@ class Scene:
         if fault == "restart_empty":
             self.mesh.restart_empty(victim)
             self.counting[victim] = 0
-        self.work(FAULT_SECONDS - 1, LOW_RATE)
+        began = self.simulator.now
+        yield
+        self.work(max(FAULT_SECONDS - 1 - (self.simulator.now - began), TICK), LOW_RATE)
         for node in self.nodes(others - self.idle)[:1]:
             self.mesh.do(node, self.renew)
         if self.first_failure and fault == "pause":
@@ -437,7 +522,7 @@ class Scene:
         sent = engine.recovery.ledger.find_sent_by([self.replaced_store])
         orphans = both(states.backups, sent)
         for key in self.tagged:
-            partition = partition_of(key_hash(full_key(b"sweep\0", key.name)[0]))
+            partition = partition_of(key.hash)
             gaps = engine.recovery.lineage.list_gaps([partition], lambda *_: True)
             is_passed_on = states.leaving[partition] and any(
                 gap.store == self.replaced_store for gap in gaps
@@ -508,7 +593,7 @@ class Scene:
 
         The owner's log keeps the records of a broken handover, like evicted entries.
         """
-        partition = partition_of(key_hash(full_key(b"sweep\0", key.name)[0]))
+        partition = partition_of(key.hash)
         return key.may_be_lost and all(
             self.mesh.places[host].store.shared.get_state(partition) is State.BACKUP
             and value in map(msgpack.packb, key.current)
