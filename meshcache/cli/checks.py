@@ -156,7 +156,8 @@ def check_reports(
             )
         if report["stats"].get("native") is False:
             yield Problem("extension", f"{address} runs in pure Python, which is slow")
-        yield from _check_memory(address, facts, report["stats"]["store"]["max_bytes"])
+        size = max(facts.get("max_bytes", 0), report["stats"]["store"]["max_bytes"])
+        yield from _check_memory(address, facts, size)
     for name, groups in settings.items():
         if len(groups) > 1:
             parts = (f"{value} on {', '.join(at)}" for value, at in groups.items())

@@ -198,10 +198,10 @@ class LoadServer:
                 request, redirect(context, self._manager, self._cluster, request.hashed)
             )
         elif self._pass_outcome(request):  # The load has ended since the last check.
-            self.leases.release([(found, request.hashed)] if found.version else [])
-        elif found.version and self._can_run(request.spec.loader):
+            self.leases.release([(found, request.hashed)] if found.is_granted else [])
+        elif found.is_granted and self._can_run(request.spec.loader):
             self._run_loader(request, found)
-        elif found.version:
+        elif found.is_granted:
             self._grant(request, found)
         elif (request.route, request.number) in self._open:
             if request.awaited.join(self._store, found, request.hashed, context.now):

@@ -410,7 +410,7 @@ class RequestHandler:
             if isinstance(found, Entry):
                 context.counters.served_hits += 1
                 yield encode_entry(found, now, generation)
-            elif isinstance(found, LoadLease) and found.version:
+            elif isinstance(found, LoadLease) and found.is_granted:
                 context.counters.served_misses += 1
                 context.counters.leases += 1
                 record_holder(store, hashed, found, caller, route, request.number)
