@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.host.files import create, map_existing
-from meshcache.host.memory import allocate_private, make_reserver, read_free_memory
+from meshcache.host.memory import allocate_private, make_reserver, read_free_bytes
 from meshcache.host.seals import COHERENCE_FILE
 from meshcache.logs import Logger
 from meshcache.store.coherence.copies import SCORES_BYTES, CopyScores, CopySpace
@@ -25,12 +25,6 @@ MIN_SHARED_BYTES: Final = 1 << 20
 MAX_PRIVATE_BYTES: Final = 16_000_000
 
 _log = Logger("meshcache.store", defer=True)
-
-
-def read_free_bytes(directory: Path) -> int:
-    """Return what both the file system and the container can still give a store."""
-    usage = os.statvfs(directory)
-    return min(usage.f_bavail * usage.f_frsize, read_free_memory(directory))
 
 
 def create_coherence(directory: Path, copy_bytes: int, store_bytes: int) -> None:
@@ -64,7 +58,7 @@ def open_coherence(
         raise ValueError("the store is damaged; stop its processes to replace it")
 
     def reserve(start: int, end: int) -> bool:
-        return make_reserver(memory, path, warn=False)(start, end)
+        return make_reserver(memory, path)(start, end)
 
     def reserve_tables(start: int, end: int) -> bool:
         if not (is_reserved := reserve(start, end)):
@@ -77,10 +71,7 @@ def open_coherence(
         return is_reserved
 
     def reserve_spare(start: int, end: int) -> bool:
-        try:
-            spare = read_free_bytes(directory) - count_unreserved()
-        except OSError:
-            return False
+        spare = read_free_bytes(directory) - count_unreserved()
         return end - start <= spare and reserve(start, end)
 
     tables = CoherenceTables(memory, segments, reserve_tables)

@@ -20,7 +20,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host import discards
 from meshcache.host.lingering import find_expiry
-from meshcache.host.locks import GATE, Locks
+from meshcache.host.locks import GATE, Locks, mark_mapped
 from meshcache.host.memory import (
     is_this_boot,
     make_reserver,
@@ -57,7 +57,7 @@ def create(path: Path, size: int, reserved: int) -> mmap:
             reserve(fd, 0, reserved, read_free_memory(path.parent))
         os.ftruncate(fd, size)
         memory = _map(fd, size)
-        if is_on_disk and not make_reserver(memory, path, warn=False)(0, reserved):
+        if is_on_disk and not make_reserver(memory, path)(0, reserved):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return memory
     finally:
@@ -71,6 +71,7 @@ def _is_on_disk(fd: int) -> bool:
 def _map(fd: int, size: int) -> mmap:
     """Map a file. On a disk, ask for small pages, since each is written back whole."""
     memory = map_file(fd, size)
+    mark_mapped(fd)
     if _is_on_disk(fd):
         with suppress(OSError):
             memory.madvise(_MADV_RANDOM)

@@ -44,6 +44,21 @@ _FLOCK: Final = Struct("hhqqi0q")
 """The `struct flock` of Linux: kind, whence, start, length and the holder's pid."""
 
 
+def mark_mapped(fd: int) -> None:
+    """Take a shared `flock` on a file, which lasts for as long as it stays mapped."""
+    with suppress(OSError):
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+
+def is_mapped(fd: int) -> bool:
+    """Return whether a process maps a file. Those of release 0.10 do not show it."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 @final
 class Locks:
     """The open lock file. It excludes other processes, but not other threads."""

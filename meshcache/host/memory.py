@@ -15,13 +15,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from xxhash import xxh3_64_intdigest
 
 from meshcache import native
 from meshcache.host import cgroups
-from meshcache.logs import Logger
+from meshcache.store.layout import Words
 from meshcache.store.store import Store
 
 _KEPT_FREE: Final = 10
@@ -34,11 +34,9 @@ _HOST_TIME_NAMESPACE: Final = 0xEFFFFFFA
 """The inode of Linux's initial time namespace, PROC_TIME_INIT_INO."""
 _MOUNTS: Final = Path("/proc/self/mountinfo")
 _CHUNK: Final = 1 << 20
-_UNLIMITED: Final = 1 << 60
+UNLIMITED: Final = 1 << 60
 _POPULATE: Final = 23
 """MADV_POPULATE_WRITE of Linux 5.14, which Python has no name for."""
-
-_log = Logger("meshcache.store", defer=True)
 
 
 def read_boot_id() -> int:
@@ -137,9 +135,7 @@ def reserve(fd: int, start: int, end: int, left: int) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def make_reserver(
-    memory: mmap.mmap, path: Path, *, warn: bool = True
-) -> Callable[[int, int], bool]:
+def make_reserver(memory: mmap.mmap, path: Path) -> Callable[[int, int], bool]:
     """Return a function that allocates a range of a mapped file, or returns False.
 
     The function runs under a lock, so the container's limit is read beforehand.
@@ -155,24 +151,11 @@ def make_reserver(
                     reserve(fd, start, end, left)
                 finally:
                     os.close(fd)
-        except OSError as error:
-            if warn:
-                _warn_once(path.parent, error.errno)
+        except OSError:
             return False
         return True
 
     return take
-
-
-@lru_cache(maxsize=64)
-def _warn_once(store: Path, code: int | None) -> None:
-    _log.warning(
-        "the store in %s cannot grow to max_bytes (%s), and evicts earlier until "
-        "memory is free. Raise the container's memory limit or the size of that file "
-        "system, or lower max_bytes.",
-        store,
-        os.strerror(code or errno.ENOSPC),
-    )
 
 
 def _check(size: int, left: int) -> None:
@@ -205,31 +188,54 @@ def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
 
 def read_free_memory(store: Path) -> int:
     """Return how many bytes the container may still use for the store in a folder."""
-    return _find_tightest_limit(store)[0]
+    return find_tightest_limit(store).free
 
 
-def _find_tightest_limit(store: Path) -> tuple[int, Path | None]:
-    """Return the free bytes, and the file with the usage of the cgroup that has them.
+def read_free_bytes(store: Path) -> int:
+    """Return what both the file system and the container can still give a store."""
+    return min(read_free_space(store), read_free_memory(store))
+
+
+def read_free_space(store: Path) -> int:
+    """Return the free bytes of a store's file system."""
+    try:
+        usage = os.statvfs(store)
+    except OSError:  # The store was removed, or this process has changed its user.
+        return UNLIMITED
+    # ramfs, and a tmpfs without a limit, report a size of 0.
+    return usage.f_bavail * usage.f_frsize if usage.f_blocks else UNLIMITED
+
+
+class Limit(NamedTuple):
+    """A cgroup's limit, the bytes that it leaves a store, and the file of its usage."""
+
+    size: int = UNLIMITED
+    free: int = UNLIMITED
+    usage_file: Path | None = None
+
+
+def find_tightest_limit(store: Path) -> Limit:
+    """Return the limit that leaves the least memory to the store in a folder.
 
     A store that survives a restart of its container stays charged to the pod, whose
     cgroup a container cannot see. So a container counts all of the store as its own.
     """
-    least, tightest = _UNLIMITED, None
+    tightest = Limit()
     for folder, most, used in _limits():
         with suppress(OSError, ValueError):
             own = int((folder / most).read_text())  # It is "max" if there is none.
             sizes = _read_memory_stat(folder)
             # cgroup v1 reports the least limit of the ancestors, even hidden ones.
             limit = min(own, sizes.get("hierarchical_memory_limit", own))
-            if limit >= _UNLIMITED:
+            if limit >= UNLIMITED:
                 continue
             taken = int((folder / used).read_text()) - _count_reclaimable(sizes)
             is_container = folder in {cgroups.MOUNT, cgroups.MOUNT / "memory"}
             if is_container and "shmem" in sizes:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
-            if (free := limit - limit // _KEPT_FREE - max(0, taken)) < least:
-                least, tightest = free, folder / used
-    return max(0, least), tightest
+            if (free := limit - limit // _KEPT_FREE - max(0, taken)) < tightest.free:
+                tightest = Limit(limit, free, folder / used)
+    return tightest._replace(free=max(0, tightest.free))
 
 
 @final
@@ -249,7 +255,8 @@ class GrowthAllowance:
 
     def is_outdated(self) -> bool:
         """Return whether the store was resized since the last renewal."""
-        return self._segments is not self._store.segments
+        is_moved = any(header[Words.MOVED] for header in self._store.headers)
+        return is_moved or self._segments is not self._store.segments
 
     def renew(self) -> None:
         """Measure the free memory again."""
@@ -257,25 +264,32 @@ class GrowthAllowance:
         self._segments = store.segments
         if not self._folder:
             return
-        (free, usage), gauge = _find_tightest_limit(self._folder), (0, 0)
+        usage, gauge = find_tightest_limit(self._folder).usage_file, (0, 0)
         if usage is not None:
             stat = usage.with_name("memory.stat")
             gauge = native.open_gauge(os.fsencode(usage), os.fsencode(stat))
-            free = read_free_memory(self._folder)  # No growth may fall between the two.
-        store.allow_growth(free, *gauge)
+        # After the gauge, so that no growth falls between the two.
+        store.allow_growth(read_free_bytes(self._folder), *gauge)
 
 
 def _measure_store(store: Path) -> int:
     """Return the memory that the files of a store take, with those of older layouts."""
     total = 0
     with suppress(OSError):
-        if _is_in_memory(store.stat().st_dev):
+        if is_in_memory(store):
             for folder in store.parent.iterdir():
                 if folder.stem == store.stem and folder.is_dir():
                     for file in folder.iterdir():
                         with suppress(FileNotFoundError):
                             total += 512 * file.stat().st_blocks
     return total
+
+
+def is_in_memory(store: Path) -> bool:
+    """Return whether a store's folder is known to be on a tmpfs."""
+    with suppress(OSError):
+        return _is_in_memory(store.stat().st_dev)
+    return False
 
 
 @lru_cache(maxsize=8)

@@ -26,11 +26,12 @@ from meshcache.config.timers import REBUILD_SECONDS
 from meshcache.config.units import show_size
 from meshcache.hashing import PARTITIONS
 from meshcache.host import discards
-from meshcache.host.coherence import create_coherence, read_free_bytes
+from meshcache.host.coherence import create_coherence
 from meshcache.host.files import create, map_existing, remove_unfinished_copies
 from meshcache.host.lingering import find_expiry
 from meshcache.host.locks import SEGMENTS_AT
-from meshcache.host.memory import make_reserver, read_boot_id
+from meshcache.host.memory import make_reserver, read_boot_id, read_free_bytes
+from meshcache.host.room import SEGMENT_BYTES_MIN, fit_size
 from meshcache.host.seals import Seal, break_seal, is_unchanged, list_segment_files
 from meshcache.host.upgrade import DAMAGED
 from meshcache.store.accounts import Worth, count_application_entries
@@ -74,6 +75,16 @@ class Size(NamedTuple):
     max_bytes: int
     segments: int
     is_required: bool
+
+    def fit(self, folder: Path, present: int = 0) -> Size:
+        """Return what the memory allows a store that has *present* bytes.
+
+        The default size stays, because no process would ask for the rest later.
+        """
+        if not self.is_required:
+            return self
+        least = present or self.segments * SEGMENT_BYTES_MIN
+        return self._replace(max_bytes=fit_size(folder, self.max_bytes, least))
 
 
 class _Unusable(Exception):
@@ -136,6 +147,7 @@ def _reuse(folder: Path, size: Size, open_store: OpenStore) -> None:
     remove_unfinished_copies(folder)
     if not size.is_required:
         size = Size(shared.max_bytes, segments, is_required=False)
+    size = size.fit(folder, shared.max_bytes)
     if words[SharedHeader.BOOT] != read_boot_id():
         shift = _find_clock_shift(folder, seal)
         _rebuild(folder, open_store(memory, memories, None), size, open_store, shift)

@@ -9,7 +9,7 @@ from typing import Final
 
 from meshcache.clock import monotonic
 from meshcache.config.units import show_size
-from meshcache.host.memory import make_reserver
+from meshcache.host.room import describe_limit, fit_size, make_ring_reserver
 from meshcache.host.stores import StoreHandle
 from meshcache.logs import Logger
 from meshcache.store.accounts import hash_cache
@@ -42,25 +42,52 @@ _log = Logger("meshcache.store", defer=True)
 
 def manage_memory(handle: StoreHandle) -> None:
     """Renew reservations, lift caps, and warn of a full store. Call it regularly."""
-    store = handle.store
+    store, limit = handle.store, _find_limit(handle)
     renew_reservations(store, monotonic())
     lift_caps(handle)
     # An observer, which asks for no memory, leaves the warning to the application.
-    if handle.path is None or store.shared.processes[4 * (store.me & 0xFFFF) + 1]:
-        warn_if_displaced(store, monotonic())
-        warn_if_too_small(store, monotonic())
-        warn_if_reserved_evicted(store, monotonic())
+    if handle.path is None or store.wanted_bytes:
+        if limit:
+            _warn_of_limit(store, monotonic(), limit)
+        else:
+            warn_if_too_small(store, monotonic())
+        warn_if_displaced(store, monotonic(), limit)
+        warn_if_reserved_evicted(store, monotonic(), limit)
 
 
-def warn_if_displaced(store: Store, now: float) -> None:
+def _find_limit(handle: StoreHandle) -> str:
+    """Return what keeps the store below `max_bytes`, if anything does."""
+    store, path = handle.store, handle.path
+    if path is None:
+        return ""
+    wanted, present = store.wanted_bytes, store.shared.max_bytes
+    is_short = (
+        any(map(has_cap, store.headers)) or fit_size(path, wanted, present) < wanted
+    )
+    return describe_limit(path) if is_short else ""
+
+
+def _warn_of_limit(store: Store, now: float, limit: str) -> None:
+    words, second = store.shared.words, int(max(now, 0))
+    if second >= words[SharedHeader.LIMIT_QUIET_UNTIL]:
+        words[SharedHeader.LIMIT_QUIET_UNTIL] = second + WARNING_INTERVAL
+        _log.warning(
+            "This host's store cannot grow to max_bytes (%s), so it evicts earlier. "
+            "Raise %s, or lower max_bytes. This is logged at most once a day.",
+            show_size(max(store.wanted_bytes, store.shared.max_bytes)),
+            limit,
+        )
+
+
+def warn_if_displaced(store: Store, now: float, limit: str = "") -> None:
     """Warn, once for the host, when a handover has ended that did not fit."""
     if count := take_displaced(store, now):
         _log.warning(
             "The entries that this host has received from others did not all fit: it "
             "evicted %d, the least read first. If they are still needed, raise "
-            "max_bytes (now %s), or keep more hosts.",
+            "%s, or keep more hosts.",
             count,
-            show_size(store.shared.max_bytes),
+            limit or f"max_bytes (now {show_size(store.shared.max_bytes)})",
         )
 
 
@@ -91,7 +118,7 @@ def warn_if_too_small(store: Store, now: float) -> None:
     )
 
 
-def warn_if_reserved_evicted(store: Store, now: float) -> None:
+def warn_if_reserved_evicted(store: Store, now: float, limit: str = "") -> None:
     """Warn, at most once an hour for the host, if reserved entries were evicted."""
     state, second = store.shared.words[SharedHeader.RESERVED_LOSS :], int(max(now, 0))
     evicted = sum(h[Words.COUNTERS + Counted.RESERVED] for h in store.headers)
@@ -102,14 +129,19 @@ def warn_if_reserved_evicted(store: Store, now: float) -> None:
     state[_NEXT_REPORT] = second + WINDOW_SECONDS
     reserving, usage = store.shared.reservations[::3].tolist(), store.usage()
     names = (name for name in usage if hash_cache(name.encode()) in reserving)
+    advice = (
+        f"that cache's reserve=, and keep max_bytes (now "
+        f"{show_size(store.shared.max_bytes)}) at twice all reservations or more. If "
+        "its entries are under 250 bytes, raising max_bytes alone may be enough"
+    )
     _log.warning(
         "This host has evicted %d live entries of caches that reserve memory, most of "
-        "them from %r. Raise that cache's reserve=, and keep max_bytes (now %s) at "
-        "twice all reservations or more. If its entries are under 250 bytes, raising "
-        "max_bytes alone may be enough. This is logged at most once an hour.",
+        "them from %r. Raise %s. This is logged at most once an hour.",
         count,
         max(names, key=lambda name: usage[name].evictions, default=""),
-        show_size(store.shared.max_bytes),
+        f"{limit}, and that cache's reserve= if it has outgrown that"
+        if limit
+        else advice,
     )
 
 
@@ -139,7 +171,7 @@ def _lift_segment(
     """
     store, header = handle.store, handle.store.headers[number]
     memory = handle.memory(number)
-    reserve = make_reserver(memory, folder / str(number), warn=False)
+    reserve = make_ring_reserver(memory, folder / str(number), store)
     allocator = Allocator(Entries(store.shared, memory))
     target = 0
 

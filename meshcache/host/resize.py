@@ -4,6 +4,10 @@ The largest `max_bytes` among them applies. Segments are replaced one at a time.
 entries of one are copied to a new file while writers go on (`store/mirror.py`). Then
 the last changes are copied under its lock, and the new file takes its name. Other
 processes see that the old one has moved, and open the new one (`follow_resizes`).
+
+The kernel frees an old file once no process maps it. The resize waits for that, so that
+at most a quarter of the store exists twice. Freeing it sooner could end a late reader
+with SIGBUS, because reading a hole takes a page, which a full file system lacks.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ import os
 import time
 from array import array
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from mmap import mmap
 from pathlib import Path
 from typing import Final, cast, final
@@ -21,11 +25,13 @@ from typing import Final, cast, final
 from meshcache.clock import monotonic
 from meshcache.host.discards import warn_of_discard
 from meshcache.host.files import create, remove_unfinished_copies
-from meshcache.host.locks import PROCESSES_AT, RESIZE, SEGMENTS_AT
+from meshcache.host.locks import PROCESSES_AT, RESIZE, SEGMENTS_AT, is_mapped
 from meshcache.host.memory import make_reserver
+from meshcache.host.room import SEGMENT_BYTES_MIN, describe_limit, fit_size
 from meshcache.host.stores import StoreHandle
 from meshcache.logs import Logger
 from meshcache.native import view_shared
+from meshcache.store.access import SLOW_HOLDER_TIMEOUT
 from meshcache.store.accounts import Worth
 from meshcache.store.cursors import count_shrinks_after
 from meshcache.store.index import Index
@@ -50,8 +56,7 @@ _VERSIONS: Final = 1 << 24
 """A process that has yet to follow draws its marks above the old segment's versions, so
 these are set ahead of the new segment's next writes."""
 
-_SEGMENT_BYTES_MIN: Final = 400_000
-"""A store keeps its number of segments, so it cannot shrink below this for each."""
+_POLL_INTERVAL: Final = 0.01
 
 _log = Logger("meshcache.store", defer=True)
 
@@ -61,11 +66,14 @@ class _Abandoned(Exception):
 
 
 def resize_if_needed(
-    handle: StoreHandle, is_stopping: Callable[[], bool] = lambda: False
+    handle: StoreHandle,
+    is_stopping: Callable[[], bool] = lambda: False,
+    on_replaced: Callable[[], None] = lambda: None,
 ) -> None:
-    """Resize the store if its processes ask for another size.
+    """Resize the store if its processes ask for another size, as far as memory allows.
 
-    Once this process *is_stopping*, it leaves the rest to a sibling.
+    Once this process *is_stopping*, it leaves the rest to a sibling. *on_replaced* lets
+    go of this process's other references to the segments that have been replaced.
     """
     handle.adopt_size()
     store, shared = handle.store, handle.store.shared
@@ -75,41 +83,65 @@ def resize_if_needed(
     if not shared.is_opened and min(shared.floors) >= LEAVING_BIT:
         return  # The entries of a lingering store cannot be read until it is reopened.
     store.follow_resizes()
+    wanted = fit_size(handle.path, wanted, shared.max_bytes)
     is_uniform = len({header[Words.MAIN_BYTES] for header in store.headers}) == 1
     if (wanted == shared.max_bytes and is_uniform) or not handle.locks.try_lock(RESIZE):
         return
     try:
         with suppress(_Abandoned):
-            _replace_segments(handle, handle.path, wanted, is_stopping)
+            _replace_segments(handle, handle.path, wanted, is_stopping, on_replaced)
     except (OSError, LockUnavailable) as error:
         if not store.closed:
             _log.warning(
-                "could not resize the store to %d bytes: %r; free some shared memory, "
-                "or lower max_bytes",
+                "could not resize the store to %d bytes: %r. A resize needs free "
+                "memory for a quarter of the store, so free some, or raise %s.",
                 wanted,
                 error,
+                describe_limit(handle.path),
             )
     finally:
         handle.locks.free(RESIZE)
 
 
 def _replace_segments(
-    handle: StoreHandle, path: Path, wanted: int, is_stopping: Callable[[], bool]
+    handle: StoreHandle,
+    path: Path,
+    wanted: int,
+    is_stopping: Callable[[], bool],
+    on_replaced: Callable[[], None],
 ) -> None:
     store, count, lost = handle.store, len(handle.store.segments), 0
     store.follow_resizes()  # Another process may have done some of it just now.
     # Loads in progress still look at their rows, so the table cannot shrink.
     rows = max(header[Words.LEASE_ROWS] for header in store.headers)
-    layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count, rows)
+    layout = Layout.for_bytes(max(wanted, count * SEGMENT_BYTES_MIN), count, rows)
     remove_unfinished_copies(path)
+    due = [n for n in range(count) if Layout.of(store.headers[n]) != layout]
+    quarter, may_wait = max(count // 4, 1), len(handle.processes()) > 1
     try:
-        for number in range(count):
-            if Layout.of(store.headers[number]) != layout:
-                lost += _replace(handle, path, number, layout, is_stopping)
+        while due:
+            numbers, due = due[:quarter], due[quarter:]
+            with ExitStack() as stack:
+                old = [stack.enter_context((path / str(n)).open("rb")) for n in numbers]
+                for number in numbers:
+                    lost += _replace(handle, path, number, layout, is_stopping)
+                    on_replaced()
+                if due and may_wait:
+                    may_wait = _await_unmapping([f.fileno() for f in old], is_stopping)
     finally:
         warn_of_discard(path, lost, "the resized store has no room for them")
     _log.info("resized the store to %d bytes: %s", wanted, path)
     store.shared.max_bytes = wanted
+
+
+def _await_unmapping(files: list[int], is_stopping: Callable[[], bool]) -> bool:
+    """Return whether all processes have let go of *files*. A paused one does not."""
+    end = monotonic() + SLOW_HOLDER_TIMEOUT
+    while any(map(is_mapped, files)):
+        if is_stopping() or monotonic() > end:
+            return False
+        time.sleep(_POLL_INTERVAL)
+    return True
 
 
 def _replace(
@@ -161,7 +193,7 @@ class _Copy:
         room = reserved - layout.logs_at
         words[SMALL + Ring.ROOM] = min(room, layout.small_bytes)
         words[MAIN + Ring.ROOM] = room - words[SMALL + Ring.ROOM]
-        self._reserve = make_reserver(memory, path, warn=False)
+        self._reserve = make_reserver(memory, path)
         self._target, _, _, self._lock = handle.open(number, memory)
         self._placed = array("I", bytes(4)) * Layout.of(old).slots
 
@@ -180,8 +212,6 @@ class _Copy:
         while slot < len(self._placed):
             if self._is_stopping() or self._store.closed or self._old[Words.MOVED]:
                 raise _Abandoned
-            if is_last:  # Show waiting writers that this process is not paused.
-                self._old[Words.TURNS] += 1
             terms = Round(wanted, self._since, monotonic(), is_last)
             step = self._source, self._placed, terms, slot
             slot, code, lost = self._target.mirror(*step)

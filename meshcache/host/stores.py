@@ -57,7 +57,7 @@ from meshcache.host.locks import (
     ByteLock,
     Locks,
 )
-from meshcache.host.memory import allocate_private, make_reserver, read_boot_id
+from meshcache.host.memory import allocate_private, read_boot_id
 from meshcache.host.preparation import (
     Size,
     create_files,
@@ -67,6 +67,7 @@ from meshcache.host.preparation import (
     reuse_files,
 )
 from meshcache.host.recovery import map_recovery
+from meshcache.host.room import make_ring_reserver
 from meshcache.host.seals import write_seal
 from meshcache.host.upgrade import list_earlier_stores, migrate
 from meshcache.host.wakeups import Sleepers, Waker
@@ -278,7 +279,9 @@ class StoreHandle:
         """Return the function that reserves memory in a segment's file."""
         if self.path is None:
             return lambda _start, _end: True
-        return make_reserver(self._memories[number], self.path / str(number))
+        return make_ring_reserver(
+            self._memories[number], self.path / str(number), self.store
+        )
 
     def sleep(self, lease: LoadLease, hashed: int, seconds: float) -> None:
         """Sleep until another caller's lease ends, for at most *seconds*."""
@@ -597,7 +600,7 @@ def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
         discards.log_note(path)
     if Access.CREATE not in request.access:
         raise ValueError("this host has no store")
-    create_files(path, request.size)
+    create_files(path, request.size.fit(path))
     handle = _open_files(path, locks, request, is_first=True)
     if emptied is not None:
         succeed_emptied(handle.store.shared, emptied, monotonic())

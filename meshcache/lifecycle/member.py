@@ -300,8 +300,8 @@ class ClusterRunner(Runner):
             ),
             # A lingering store is resized only once the other hosts are back.
             "resize the store": Task(self._resize_store, after=(near, far)),
-            "allow growth": Task(
-                self._allowance.renew, is_urgent=self._allowance.is_outdated
+            "follow a resize, and allow growth": Task(
+                self._follow_resizes, is_urgent=self._allowance.is_outdated
             ),
             "follow the clock": Task(
                 self._follow_clock, after=(far,), is_urgent=self._clock.has_stepped
@@ -336,9 +336,16 @@ class ClusterRunner(Runner):
         self._supersede_stores()
 
     def _resize_store(self) -> None:
-        resize_if_needed(self._handle, self.maintenance.is_stopped)
+        resize_if_needed(
+            self._handle, self.maintenance.is_stopped, self._follow_resizes
+        )
+        self._transport.update_server()
+
+    def _follow_resizes(self) -> None:
+        """Let go of the replaced segments, whose memory the resize waits for."""
         self.runtime.store.follow_resizes()
         self._transport.update_server()
+        self._allowance.renew()
 
     def _follow_clock(self) -> None:
         if self._clock.update(self.runtime.store):

@@ -192,7 +192,12 @@ segment_mirror(PyObject *object, PyObject *arguments)
     int code = 0;
     if (is_valid) {
         PyThreadState *thread = PyEval_SaveThread();
-        code = mirror_step(&round);
+        uint64_t *turns = round.source->words + WORD_TURNS;
+        do {
+            if (round.is_last)
+                store(turns, *turns + 1);
+            code = mirror_step(&round);
+        } while (!code && round.slot < slots && round.is_last);
         PyEval_RestoreThread(thread);
     }
     PyMem_RawFree(round.value);

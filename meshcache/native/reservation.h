@@ -43,6 +43,18 @@ segment_count_taken(const segment *self)
     return held > before && sharers ? (held - before) / sharers : 0;
 }
 
+/* The bytes that the main ring lacks to match a small ring of so many; see host/room.py. */
+static uint64_t
+segment_count_due(const entries *in, uint64_t small)
+{
+    uint64_t index = index_end(in->sets), main = in->words[MAIN + ROOM];
+    if (small <= index)
+        return 0;
+    double part = (double)(small - index) / (double)(in->small_bytes - index);
+    uint64_t due = (uint64_t)(part * (double)in->main_bytes);
+    return due > main ? due - main : 0;
+}
+
 /* Grow the ring that the CODE of a write names, if any; return whether to repeat the write.
  * Requires the segment's lock. */
 static int
@@ -61,6 +73,8 @@ segment_grow(segment *self, uint64_t code)
         step = RING_STEP_MIN;
     step = smaller(step, size - reserved);
     uint64_t wanted = in->words[SMALL + ROOM] + in->words[MAIN + ROOM] + step;
+    if (number == SMALL)
+        wanted += segment_count_due(in, reserved + step);
     if (wanted + segment_count_taken(self) > load(&self->max_reserved) ||
         !memory_populate(in->units + UNIT * ring_first(in, number) + reserved, step))
         return 0;

@@ -160,6 +160,7 @@ class SharedHeader:
     SERVER_WAIT_AT: Final = 452
     CLEARS: Final = 460  # Three words; see clears.py. Release 0.9 leaves them alone.
     RESERVED_LOSS: Final = 463  # Two words; see host/pressure.py. Likewise.
+    LIMIT_QUIET_UNTIL: Final = 465  # See host/pressure.py. Release 0.10 ignores it.
 
 
 PROCESSES_AT: Final = PAGE

@@ -23,7 +23,7 @@ from meshcache.codec.envelope import tags_of
 from meshcache.store.accounts import PINNED, Worth
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
-from meshcache.store.layout import UNIT, WAYS, Ring
+from meshcache.store.layout import UNIT, WAYS, Ring, Words
 from meshcache.store.record import (
     FIXED,
     FIXED_BYTES,
@@ -35,6 +35,7 @@ from meshcache.store.record import (
 from meshcache.store.rings import FULL, RESERVE, TOO_LARGE
 
 SLOTS_PER_STEP: Final = 1 << 15
+_U64: Final = 2**64 - 1
 
 _SPARE_PART: Final = 64
 """The copy keeps a few 64ths of the new main ring free, so that later and more valuable
@@ -62,11 +63,27 @@ def mirror(
 ) -> tuple[int, int, int]:
     """Run one step of a round, from the slot *first* on.
 
+    The last round is one step. Writers wait for it, and between two steps the compiled
+    version would have to queue for the GIL.
+
     Returns:
         the next slot; a code; and in the last round, how many live entries did not fit.
         The code is 0, `RESERVE` plus the ring of the target that must grow first, or in
         the last round `TOO_LARGE` if a held lock does not fit.
     """
+    lost = 0
+    while True:
+        if terms.is_last:  # Show waiting writers that this process is not paused.
+            source.words[Words.TURNS] = source.words[Words.TURNS] + 1 & _U64
+        first, code, more = _mirror_slots(source, target, placed, terms, first)
+        lost += more
+        if code or first == len(placed) or not terms.is_last:
+            return first, code, lost
+
+
+def _mirror_slots(
+    source: Entries, target: Entries, placed: array[int], terms: Round, first: int
+) -> tuple[int, int, int]:
     end, lost = min(first + SLOTS_PER_STEP, len(placed)), 0
     used = source.index.count_sets() * WAYS
     visits = terms.wanted[first:end] or map(

@@ -58,8 +58,11 @@ def grow(words: memoryview[int], ring: int, reserve: Callable[[int, int], bool])
     usable = reserved - (0 if ring == MAIN else index_end(Layout.of(words).sets))
     start = _locate(words, ring)[0]
     wanted = _next_reservation(size, reserved, first=not usable)
+    least = _next_reservation(size, reserved, first=True)
     if reserve(start + reserved, start + wanted):
         words[ring + Ring.ROOM] = wanted
+    elif least < wanted and reserve(start + reserved, start + least):
+        words[ring + Ring.ROOM] = least
     elif usable < STEP_MIN:
         return Code.TOO_LARGE
     elif tail % size + head - tail <= reserved:

@@ -14,7 +14,7 @@ from typing import Final
 
 from meshcache.logs import Logger
 from meshcache.store.accounts import hash_cache
-from meshcache.store.layout import RESERVATIONS, SharedHeader
+from meshcache.store.layout import RESERVATIONS
 from meshcache.store.store import LockUnavailable, Store
 
 RENEWAL_SECONDS: Final = 20
@@ -39,6 +39,11 @@ def declare_reservation(cache: str, size: int) -> None:
         _declared[hashed] = size
 
 
+def sum_declared() -> int:
+    """Return the bytes that this process's caches reserve."""
+    return sum(_declared.copy().values())
+
+
 def renew_reservations(store: Store, now: float) -> None:
     """Write this process's reservations if they are due, and remove expired ones.
 
@@ -46,10 +51,8 @@ def renew_reservations(store: Store, now: float) -> None:
     """
     table = store.shared.reservations
     second = int(max(now, 0))
-    reserved, size = (
-        sum(_declared.copy().values()),
-        store.shared.words[SharedHeader.BYTES],
-    )
+    # If memory is short, the store is smaller than `max_bytes`; pressure.py says so.
+    reserved, size = sum_declared(), max(store.shared.max_bytes, store.wanted_bytes)
     if 2 * reserved > size:
         _warn_about_excess(reserved, size)
 

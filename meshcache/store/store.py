@@ -471,19 +471,29 @@ class Store:
         """Whether any segment has an entry, even a dead one."""
         return any(words[Words.COUNTERS + Counted.ENTRIES] for words in self.headers)
 
+    @property
+    def wanted_bytes(self) -> int:
+        """The size that this process asks for; 0 for an observer or a private store."""
+        return self.shared.processes[4 * (self.me & 0xFFFF) + 1]
+
     def count_unreserved(self) -> int:
         """Return the bytes by which the segments may still grow."""
         rings = ((words, ring) for words in self.headers for ring in (SMALL, MAIN))
         return sum(w[ring + Ring.SIZE] - w[ring + Ring.ROOM] for w, ring in rings)
 
+    def divide_room(self, free: int) -> int:
+        """Return the bytes for each segment's rings, if so many more can be had."""
+        rooms = (w[SMALL + Ring.ROOM] + w[MAIN + Ring.ROOM] for w in self.headers)
+        return (sum(rooms) + free) // len(self.headers)
+
     def allow_growth(self, free: int, gauge: int, gauged: int) -> None:
         """Let the compiled server reserve so many more bytes; see `Segment`."""
-        share = free // len(self.segments)
+        share, part = free // len(self.segments), self.divide_room(free)
         for segment, words in zip(self.segments, self.headers, strict=True):
             reserved = words[SMALL + Ring.ROOM] + words[MAIN + Ring.ROOM]
             segment.gauge, segment.gauged = gauge, gauged
             segment.sharers = len(self.segments)
-            segment.max_reserved = min(reserved + share, ANY)
+            segment.max_reserved = min(reserved + share, part, ANY)
 
     def is_half_full(self) -> bool:
         """Return whether a segment uses half of its room, so that it may soon evict."""

@@ -10,7 +10,10 @@ import pytest
 from meshcache import Node
 from meshcache.host import cgroups, memory
 from meshcache.host.pressure import lift_caps
+from meshcache.host.resize import resize_if_needed
+from meshcache.host.room import fit_size
 from meshcache.host.stores import open_store
+from meshcache.store import reserves
 from meshcache.store.layout import MAIN, Ring
 from tests.host.test_stores import opened, read, write
 
@@ -75,6 +78,43 @@ def test_a_surviving_store_counts_once_against_the_limit(
     monkeypatch.setattr(memory, "_is_in_memory", lambda _: is_tmpfs)
 
     assert (4 if is_tmpfs else 8) == round(memory.read_free_memory(store) / mib)
+
+
+def test_a_store_grows_when_there_is_room_and_never_shrinks_for_lack_of_it(
+    tmp_path, monkeypatch
+):
+    path, sizes = tmp_path / "user" / "cluster", []
+    monkeypatch.setattr(reserves, "_declared", {})
+    monkeypatch.setattr(memory, "read_free_space", lambda _: free)
+    free = 10_000_000
+    place = opened(open_store(path, 20_000_000, linger=60))
+    write(place, b"c\0key", b"kept")
+    for free in (0, 10_000_000, 30_000_000, 0):  # noqa: B007 - the patch reads it
+        sizes.append(place.store.shared.max_bytes // 10**6)
+        resize_if_needed(place)
+    place.leave()
+    place = opened(open_store(path, 20_000_000))
+
+    assert (8, 20, 20_000_000) == (sizes[0], sizes[-1], place.store.shared.max_bytes)
+    assert (sorted(sizes), b"kept") == (sizes, read(place, b"c\0key"))
+    place.leave()
+
+
+def test_a_store_takes_nearly_all_room_if_its_reservations_need_that(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(reserves, "_declared", {1: 32_000_000})
+    monkeypatch.setattr(memory, "read_free_space", lambda _: 64 << 20)
+
+    assert 65_000_000 == fit_size(tmp_path, 256_000_000, 0)
+
+
+def test_a_file_system_without_a_size_sets_no_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        os, "statvfs", lambda _: os.statvfs_result([4096] * 2 + [0] * 8)
+    )
+
+    assert 64_000_000 == fit_size(tmp_path, 64_000_000, 0)
 
 
 def fill(place, name, count):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+import time
 from array import array
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
@@ -15,7 +16,7 @@ from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.host.resize import resize_if_needed
 from meshcache.host.stores import open_store
 from meshcache.store.changes import DONE, Clock, apply_write
-from meshcache.store.layout import SharedHeader
+from meshcache.store.layout import SharedHeader, Words
 from meshcache.store.partitions import STATE_BITS, State
 from meshcache.store.segment import Code, look_in_segment
 from meshcache.wire.messages import Change, Verb, When
@@ -214,7 +215,7 @@ def test_a_resize_without_memory_keeps_the_store_and_warns(path, monkeypatch, ca
 
     assert (SIZE, files) == (size_of(place), sorted(place.path.iterdir()))
     assert {b"kept"} == {read(place, key) for key in KEYS}
-    assert "free some shared memory" in caplog.text
+    assert "needs free memory for a quarter of the store" in caplog.text
     place.leave()
 
 
@@ -246,6 +247,35 @@ def test_writes_go_on_and_are_kept_while_a_sibling_resizes_again_and_again(path)
 
     assert size_of(place) == 25 * SIZE
     assert stored == {key: read(place, key) for key in keys}
+    place.leave()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_resize_goes_on_only_when_a_sibling_has_let_go_of_the_old_segment(path):
+    place = opened(open_store(path, SIZE))
+    for key in KEYS:
+        write(place, key, b"kept")
+
+    def resize_in_sibling():
+        with another(path, "resize_if_needed(place)", size=2 * SIZE):
+            pass
+
+    def count_moved():
+        return sum(header[Words.MOVED] for header in place.store.headers)
+
+    with ThreadPoolExecutor(1) as pool:
+        resizing, most = pool.submit(resize_in_sibling), 0
+        while not resizing.done():
+            if count_moved():
+                time.sleep(0.2)
+                most = max(most, count_moved())
+                place.store.follow_resizes()
+        resizing.result()
+    place.store.follow_resizes()
+
+    assert (1, 2 * SIZE) == (most, size_of(place))
+    assert {b"kept"} == {read(place, key) for key in KEYS}
     place.leave()
 
 

@@ -7,9 +7,17 @@ locks expire, tenants clear their caches, the store is resized, and stops run sh
 
 from __future__ import annotations
 
+import os
 import random
+import re
+import subprocess
+import sys
 from collections import Counter, deque
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -17,6 +25,7 @@ from meshcache import native
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host import resize
+from meshcache.host.pressure import manage_memory
 from meshcache.host.stores import open_store
 from meshcache.store import reserves
 from meshcache.store.partitions import pack
@@ -40,18 +49,19 @@ def measure(key, value):
 
 
 class Site:
-    """A store of *size* bytes, and what it must have.
+    """A store of *size* bytes, unless it asks for *max_bytes*, and what it must have.
 
     Attributes:
         kept: the values that may not be lost.
         faults: how often each promise was broken.
     """
 
-    def __init__(self, path, size, seed):
+    def __init__(self, path, size, seed, max_bytes=0):
         rng = self.rng = random.Random(seed)
-        self.handle, self.size = opened(open_store(path, size)), size
+        self.handle, self.size = opened(open_store(path, max_bytes or size)), size
         self.store, self.now = self.handle.store, monotonic()
         self.kept, self.pages, self.faults = {}, {}, Counter()
+        self.sizes = [self.store.shared.max_bytes]
         self.numbers, self.sessions = count(), deque()
         self.session_bytes = rng.choice([300, 400, 600])
         reserved = int(size * rng.uniform(0.3, 0.45))
@@ -146,8 +156,8 @@ class Site:
         self.check("to eviction")
         self.store.shared.processes[1] = size
         resize.resize_if_needed(self.handle)
-        assert self.store.shared.max_bytes == size
         self.check("in a resize")
+        self.sizes.append(self.store.shared.max_bytes)
 
     def stop_short(self):
         """Read the store as a new owner does, until the time for a third more is up."""
@@ -167,18 +177,13 @@ class Site:
             left -= batch.size
         self.faults["an entry was lost in a stop"] += len(unsent)
 
-    def run(self, rounds):
+    def run(self, rounds, sizes):
         for key in HELD_LOCKS:
             self.keep(key, b"token")
         for _ in range(self.visitors):
             self.log_in()
         self.write_pages(self.size)
-        events = [
-            self.stop_short,
-            lambda: self.resize(int(self.size * self.rng.uniform(1.2, 2))),
-            lambda: self.resize(self.size),
-        ]
-        for event in events:
+        for event in (self.stop_short, *(partial(self.resize, n) for n in sizes)):
             for _ in range(rounds // 4):
                 self.run_round()
             event()
@@ -212,11 +217,96 @@ def test_reserved_sessions_counters_and_locks_are_never_lost(  # noqa: PLR0917
     monkeypatch.setattr(reserves, "_declared", {})
     site = Site(tmp_path / "user" / "cluster", size, seed)
     monkeypatch.setattr(resize, "monotonic", lambda: site.now)
+    sizes = [int(size * site.rng.uniform(1.2, 2)), size]
     try:
-        site.run(rounds)
+        site.run(rounds, sizes)
         evicted = site.store.stats(1)["evicted_unexpired"]
     finally:
         site.handle.leave()
 
     assert {} == dict(+site.faults)
     assert evicted > 0
+    assert sizes == site.sizes[1:]
+
+
+MB = 1_000_000
+
+
+@contextmanager
+def limit_by_tmpfs(size):
+    with TemporaryDirectory() as folder:
+        mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", folder]
+        if subprocess.run(mount, capture_output=True, check=False).returncode:
+            pytest.skip("cannot mount a tmpfs")
+        try:
+            yield Path(folder)
+        finally:
+            subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+@contextmanager
+def limit_by_cgroup(size):
+    """Move this process to a new cgroup, which is charged only for its new memory."""
+    own = re.search(r":memory:/(.*)", Path("/proc/self/cgroup").read_text())
+    parent = Path("/sys/fs/cgroup/memory", own[1] if own else "missing")
+    if not os.access(parent, os.W_OK):
+        pytest.skip("needs the memory controller of cgroup v1")
+    with ExitStack() as stack:
+        (group := parent / f"full-store-{os.getpid()}").mkdir()
+        stack.callback(group.rmdir)
+        (group / "memory.limit_in_bytes").write_text(str(size))
+        (group / "cgroup.procs").write_text("0")
+        stack.callback((parent / "cgroup.procs").write_text, "0")
+        yield Path(stack.enter_context(TemporaryDirectory(dir="/dev/shm")))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a tmpfs or a cgroup")
+@pytest.mark.release_unless(first=[1000 * MB])
+@pytest.mark.parametrize("first", [32 * MB, 256 * MB, 1000 * MB])
+@pytest.mark.parametrize(
+    ("limit", "size", "name"),
+    [
+        (limit_by_tmpfs, 64 << 20, "file system at"),
+        (limit_by_cgroup, 256 << 20, "memory limit"),
+    ],
+    ids=["tmpfs", "cgroup"],
+)
+def test_nothing_reserved_is_lost_in_less_memory_than_max_bytes(  # noqa: PLR0917
+    monkeypatch, caplog, limit, size, name, first
+):
+    monkeypatch.setattr(reserves, "_declared", {})
+    with limit(size) as folder:
+        site = Site(folder / "user" / "cluster", 32 * MB, first, first)
+        monkeypatch.setattr(resize, "monotonic", lambda: site.now)
+        try:
+            site.run(32, [2000 * MB, 32 * MB, 512 * MB, 40 * MB, 512 * MB])
+            manage_memory(site.handle)
+        finally:
+            site.handle.leave()
+
+    assert {} == dict(+site.faults)
+    grown, least, regrown, less, _ = site.sizes[1:]
+    assert (32 * MB, 40 * MB) == (least, less)
+    assert size / 2 < min(grown, regrown) <= max(site.sizes) < size
+    (warning,) = (text for text in caplog.messages if "max_bytes" in text)
+    assert name in warning
+    assert f"(now {size >> 20}MiB)" in warning
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a tmpfs")
+def test_nothing_reserved_is_lost_if_others_take_the_memory_later(monkeypatch):
+    monkeypatch.setattr(reserves, "_declared", {})
+    with limit_by_tmpfs(270 * MB) as folder:
+        site = Site(folder / "user" / "cluster", 40 * MB, 1, 256 * MB)
+        monkeypatch.setattr(resize, "monotonic", lambda: site.now)
+        with (folder / "others").open("wb") as others:
+            os.posix_fallocate(others.fileno(), 0, 206 * MB)
+        try:
+            site.run(32, [512 * MB])
+        finally:
+            site.handle.leave()
+
+    assert {} == dict(+site.faults)
+    assert [256 * MB] * 2 == site.sizes

@@ -10,6 +10,7 @@ from typing import Any
 from meshcache import native
 from meshcache.clock import application_time_ns
 from meshcache.config import Config
+from meshcache.config.capacity import DefaultSize
 from meshcache.forks import delay_forks
 from meshcache.host.memory import read_free_memory
 from meshcache.transport.identity import create_compiled_context
@@ -30,6 +31,7 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
                 "shared memory": allocated + shutil.disk_usage(store).free,
                 "container": allocated + read_free_memory(store),
             }
+    size = config.max_bytes
     wants_shared = config.host_lane and bool(config.directory or config.seeds)
     return {
         "release": release,
@@ -37,6 +39,7 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
         "zone": config.zone,
         "private_fallback": wants_shared and store is None,
         "capacity": capacity,
+        "max_bytes": 0 if isinstance(size, DefaultSize) or config.observer else size,
         "time": application_time_ns() / 1e9,
     }
 
