@@ -152,6 +152,7 @@ class _Request(NamedTuple):
     size: Size
     greenlets: bool
     copy_bytes: int
+    setting: str
 
 
 @final
@@ -471,7 +472,7 @@ def open_private_store(
     return handle
 
 
-def open_store(
+def open_store(  # noqa: PLR0913
     path: Path,
     max_bytes: int,
     *,
@@ -481,6 +482,7 @@ def open_store(
     resize: bool = True,
     segments: int = SEGMENTS,
     copy_bytes: int = COPY_BYTES,
+    setting: str = "arena_dir",
 ) -> StoreHandle:
     """Open the store at *path*, creating it if necessary.
 
@@ -493,6 +495,7 @@ def open_store(
         resize: whether an existing store gets that size too.
         segments: the number of segments of a new store.
         copy_bytes: the memory for copies of other hosts' entries.
+        setting: the one that an error blames for the directory.
 
     Raises:
         StoreUnavailable: memory, permission or platform support is missing.
@@ -504,7 +507,8 @@ def open_store(
         is_secure(path) or list_earlier_stores(path)
     ):
         raise StoreUnavailable("no process is using this store")
-    request = _Request(access, Size(max_bytes, segments, resize), greenlets, copy_bytes)
+    size = Size(max_bytes, segments, resize)
+    request = _Request(access, size, greenlets, copy_bytes, setting)
     handle = None
     try:
         with _guard:
@@ -559,7 +563,7 @@ def _enter(path: Path, request: _Request) -> StoreHandle:
     end = monotonic() + GATE_TIMEOUT
     while monotonic() < end:
         try:
-            ensure_private_path(path, "arena_dir")
+            ensure_private_path(path, request.setting)
             locks = open_locks(path, os.O_CREAT)
         except FileNotFoundError:
             continue  # The last process has just removed the directory.

@@ -126,6 +126,7 @@ def open_host_store(config: Config, *, is_passive: bool = False) -> StoreHandle:
     is_guest = Access.CREATE not in access
     if access:
         path = store_path(config)
+        is_in_runtime_dir = config.runtime_dir and not config.arena_dir
         _warn_of_other_users(path)
         for left in remove_idle_stores(path.parent, now=read_wall_time()):
             _log.info("removed an unused store: %s", left)
@@ -139,6 +140,7 @@ def open_host_store(config: Config, *, is_passive: bool = False) -> StoreHandle:
                 resize=not is_guest and not isinstance(config.max_bytes, DefaultSize),
                 segments=count_segments(config.max_bytes, config.max_value_bytes),
                 copy_bytes=config.copy_bytes,
+                setting="runtime_dir" if is_in_runtime_dir else "arena_dir",
             )
         except StoreUnavailable as error:
             if str(error) not in _logged_reasons and not is_guest:

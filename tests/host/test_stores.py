@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.config import Config
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host import files, memory
 from meshcache.host.stores import (
@@ -25,6 +26,7 @@ from meshcache.host.stores import (
     remove_idle_stores,
 )
 from meshcache.host.wakeups import Port
+from meshcache.lifecycle.stores import open_host_store
 from meshcache.store.layout import CLOSED, LAYOUT, SEGMENT_SHIFT, SharedHeader
 from meshcache.store.segment import DONE, Code
 
@@ -452,3 +454,14 @@ def test_startup_waits_for_a_slow_migration_but_not_for_a_paused_process(
         else:
             with pytest.raises(StoreUnavailable, match="paused process"):
                 open_store(path, SIZE)
+
+
+@pytest.mark.parametrize("setting", ["arena_dir", "runtime_dir"])
+def test_a_missing_directory_is_blamed_on_the_setting_that_names_it(
+    tmp_path, caplog, setting
+):
+    config = Config.load({}, **{setting: str(tmp_path / "missing")})
+
+    open_host_store(config).leave()
+
+    assert f"{setting}='{tmp_path}/missing': there is no such directory" in caplog.text
