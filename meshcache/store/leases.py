@@ -210,7 +210,7 @@ class LoadLeases:
 
     def is_wanted(self, lease: LoadLease, hashed: int) -> bool:
         """Return whether the key has not been written since its load began."""
-        if lease.row < 0:
+        if not lease.has_row:
             generation = self._shared.generations[hashed >> PARTITION_SHIFT]
             return generation == lease.token
         return self._rows[lease.row * ROW_WORDS + Row.KEY] == (hashed or 1)

@@ -34,7 +34,7 @@ def record_holder(  # noqa: PLR0917
         route: the connection of its request.
         number: the request's number on that connection.
     """
-    if lease.row >= 0:
+    if lease.has_row:
         rows, at = store.rows[hashed >> store.shift], lease.row * ROW_WORDS
         rows[at + Row.CALLER] = _member(caller)
         rows[at + Row.REQUEST] = _request(route, number)

@@ -529,7 +529,7 @@ class Segment:
             the value's version if it was stored, else a `Code`.
         """
         leases = self._leases
-        if overdue := lease.row >= 0 and not leases.holds(lease):
+        if overdue := lease.has_row and not leases.holds(lease):
             if (replacement := leases.find_replacement(lease, hashed)) is None:
                 return Code.NOTHING
             lease = replacement
@@ -538,7 +538,7 @@ class Segment:
             code = self._fill(lease.version, key, hashed, value, expires, now, wall_ns)
             if RESERVE <= code < Code.VERSION:
                 return code
-        if lease.row >= 0 and (code >= Code.VERSION or not overdue):
+        if lease.has_row and (code >= Code.VERSION or not overdue):
             left = code < Code.VERSION and leases.is_waited_for(lease.row)
             # A waiter may have joined after one of the value's tags was invalidated.
             if left and value is not None:
