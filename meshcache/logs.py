@@ -19,7 +19,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
@@ -30,6 +30,9 @@ from meshcache.forks import call_after_fork
 
 MAX_QUEUED: Final = 4096
 """Messages that can wait for the log thread. Further ones are dropped and counted."""
+
+MAX_REMEMBERED: Final = 1024
+"""Warnings that `warn_once` remembers. A further one makes it forget them all."""
 
 BRIEF_TIMEOUT: Final = 0.1
 """Seconds that a start or a fork waits for the queued messages."""
@@ -42,6 +45,7 @@ _THREAD_START_TIMEOUT: Final = 1.0
 
 _is_deferring: Final = ContextVar("meshcache.logs", default=False)
 _get_ident: Final = _thread.get_ident
+_warned: Final[dict[Hashable, object]] = {}
 
 
 @final
@@ -68,6 +72,14 @@ class Logger:
     def warning(self, text: str, *args: object, **options: Any) -> None:
         """Log at the level WARNING."""
         self._submit(logging.WARNING, text, args, **options)
+
+    def warn_once(self, text: str, *args: Hashable) -> None:
+        """Log a warning, unless this process has logged it with equal arguments."""
+        key, mine = (self._logger.name, text, args), object()
+        if len(_warned) >= MAX_REMEMBERED and key not in _warned:
+            _warned.clear()
+        if _warned.setdefault(key, mine) is mine:
+            self._submit(logging.WARNING, text, args)
 
     def exception(self, text: str, *args: object) -> None:
         """Log the current exception at the level ERROR."""

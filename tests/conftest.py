@@ -22,6 +22,7 @@ import pytest
 from hypothesis import settings
 
 import meshcache
+from meshcache import logs
 from meshcache.lifecycle.default import STANDALONE
 from meshcache.lifecycle.local import LocalRunner
 from meshcache.logs import flush_logs
@@ -114,6 +115,12 @@ def _no_thread_is_left() -> Iterator[None]:
         time.sleep(0.001)
     names = sorted(t.name for t in left & _our_threads())
     assert not names, f"threads are left: {names}"
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings() -> None:
+    """Let each test see the warnings that a process logs only once."""
+    logs._warned.clear()
 
 
 class _FlushedCapture(pytest.LogCaptureFixture):

@@ -10,17 +10,11 @@ import meshcache
 from meshcache import Cache, Config, ConfigError, KeyRefused, ValueTooLarge
 from meshcache.config import Keywords
 from meshcache.config.environment import CACHE_OPTIONS
-from meshcache.config.notices import log_notice
 from meshcache.integrations.asgi import ResponseCache
 from meshcache.operations.options import Options
 from meshcache.testing import isolated
 
 pytestmark = pytest.mark.filterwarnings("error")
-
-
-@pytest.fixture(autouse=True)
-def _forget_notices():
-    log_notice.cache_clear()
 
 
 def load_user(id, session=None):  # noqa: A002 - as templates name it

@@ -57,6 +57,22 @@ def test_records_keep_their_order_time_place_and_context(gate, caplog, monkeypat
         assert threading.current_thread().name == record.threadName
 
 
+def test_a_warning_is_logged_once_for_each_set_of_arguments(caplog):
+    for name in "abab":
+        log.warn_once("%s is odd", name)
+
+    assert ["a is odd", "b is odd"] == caplog.messages
+    assert __file__ == caplog.records[0].pathname
+
+
+def test_the_memory_of_warnings_is_bounded(caplog, monkeypatch):
+    monkeypatch.setattr(logs, "MAX_REMEMBERED", 2)
+    for name in "ababca":
+        log.warn_once("%s", name)
+
+    assert list("abca") == caplog.messages
+
+
 def test_a_full_queue_reports_what_it_has_dropped(gate, caplog, monkeypatch):
     monkeypatch.setattr(logs, "MAX_QUEUED", 3)
     with defer_logs():

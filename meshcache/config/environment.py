@@ -10,7 +10,6 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import lru_cache
 from typing import Final
 
 from meshcache.errors import ConfigError
@@ -103,9 +102,8 @@ def ignore_notes() -> Iterator[None]:
         _warns_of_notes.reset(token)
 
 
-@lru_cache(maxsize=64)
 def _warn_of_note(subject: str) -> None:
-    _log.warning(
+    _log.warn_once(
         "%s has a # that may start a comment, but all of it is used. If it is a "
         "comment, remove it; for a secret, that needs a rotation.",
         subject,
@@ -124,7 +122,8 @@ def warn_about_unknown(environ: Mapping[str, str], settings: Collection[str]) ->
         and not _is_service_link(variable, text)
     ]
     if unknown:
-        _warn_once(tuple(sorted(unknown)), known)
+        listed = (f"{name!r} ({suggest_name(name, known)})" for name in sorted(unknown))
+        _log.warn_once("Ignoring unknown environment variables: %s", ", ".join(listed))
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
@@ -144,9 +143,3 @@ def _is_service_link(variable: str, text: str) -> bool:
     # A Service named meshcache-data even sets MESHCACHE_DATA_PORT, to a URL.
     is_url = variable.endswith("_PORT") and text.startswith(_SERVICE_SCHEMES)
     return is_url or _SERVICE_NAME.fullmatch(variable) is not None
-
-
-@lru_cache(maxsize=64)
-def _warn_once(unknown: tuple[str, ...], known: tuple[str, ...]) -> None:
-    listed = ", ".join(f"{name!r} ({suggest_name(name, known)})" for name in unknown)
-    _log.warning("Ignoring unknown environment variables: %s", listed)

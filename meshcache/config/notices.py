@@ -6,17 +6,13 @@ These are log records, because `warnings.warn` would stop a program that runs wi
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Final
 
 from meshcache.logs import Logger
 
-_MAX_REMEMBERED: Final = 1024
-
 _log: Final = Logger("meshcache.config")
 
 
-@lru_cache(maxsize=_MAX_REMEMBERED)
 def log_notice(message: str) -> None:
     """Log a warning, unless this process has logged it before."""
-    _log.warning("%s", message)
+    _log.warn_once("%s", message)

@@ -7,7 +7,6 @@ they become a part of the cache's name; everything else is ignored with a warnin
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
@@ -19,7 +18,6 @@ __all__ = [
     "describe_server",
     "drop_redis_options",
     "find_advice",
-    "warn_once",
 ]
 
 _NO_SERVER: Final = "there is no Redis server to connect to"
@@ -59,10 +57,14 @@ def drop_redis_options(options: Mapping[str, Any], setting: str) -> dict[str, An
     """Return *options* without those of Redis clients, and warn about each of those."""
     for option in filter(find_advice, options):
         if option.lower() in Config.__dataclass_fields__:  # Such as `cluster`.
-            warn_once(f"{option} in {setting} is ignored: {advise_variable(option)}")
+            _log.warn_once(
+                "%s in %s is ignored: %s", option, setting, advise_variable(option)
+            )
         else:
             advice = find_advice(option)
-            warn_once(f"the Redis option {option} in {setting} is ignored: {advice}")
+            _log.warn_once(
+                "the Redis option %s in %s is ignored: %s", option, setting, advice
+            )
     return {k: value for k, value in options.items() if not find_advice(k)}
 
 
@@ -88,9 +90,3 @@ def describe_server(url: str, database: object = None) -> str:
     if database in {None, 0, "0"}:
         return address + path
     return f"{address or path}/{database}"
-
-
-@lru_cache(maxsize=256)  # Django creates a backend for each thread or request.
-def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged it before."""
-    _log.warning("%s", message)

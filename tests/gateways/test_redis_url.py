@@ -13,7 +13,6 @@ import meshcache
 from meshcache.config import Config
 from meshcache.config.address import Address
 from meshcache.config.gateways import format_redis_url
-from meshcache.config.notices import log_notice
 from meshcache.testing import isolated
 from tests.conftest import find_free_port
 
@@ -67,7 +66,6 @@ def test_a_shared_port_has_one_url_and_one_warning(make_pair, caplog):
 def test_the_master_of_uwsgi_is_told_to_leave_the_url_to_its_workers(
     monkeypatch, caplog
 ):
-    log_notice.cache_clear()
     with isolated():
         node = meshcache.start(redis=0)
         with monkeypatch.context() as patch:

@@ -11,7 +11,6 @@ import pytest
 
 pytest.importorskip("django")
 
-from meshcache.config.notices import log_notice
 from meshcache.integrations import django_checks
 from meshcache.integrations.django import MeshCache
 from meshcache.lifecycle import default
@@ -88,7 +87,6 @@ def use_settings(monkeypatch):
     monkeypatch.setattr("meshcache.nodes._start_checks", {})
     name = "meshcache.integrations.framework_settings.is_django_test_run"
     monkeypatch.setattr(name, lambda: False)
-    log_notice.cache_clear()
     return use
 
 

@@ -20,7 +20,7 @@ from django_redis.cache import RedisCache
 from redis.exceptions import LockError
 
 from meshcache.integrations.django import MeshCache
-from meshcache.integrations.redis_settings import drop_redis_options, warn_once
+from meshcache.integrations.redis_settings import drop_redis_options
 from meshcache.operations.options import Options
 
 pytestmark = pytest.mark.slow
@@ -152,7 +152,6 @@ def test_a_pattern_is_not_deleted_before_a_seed_has_answered(make_node):
 
 
 def test_leftover_settings_are_explained_once_without_their_secrets(caplog):
-    warn_once.cache_clear()
     options = {"PASSWORD": "hunter2", "CONNECTION_POOL_KWARGS": {"max_connections": 9}}
     for _ in range(2):
         MeshCache("redis://:hunter2@localhost/1", {"OPTIONS": options})
@@ -177,7 +176,6 @@ def test_a_leftover_url_names_the_cache_without_its_credentials(location, name):
 
 
 def test_every_redis_client_option_is_ignored_and_no_cache_option_is(caplog):
-    warn_once.cache_clear()
     classes = redis.Redis, redis.BlockingConnectionPool, redis.SSLConnection
     names = {name for each in classes for name in inspect.signature(each).parameters}
     theirs = dict.fromkeys(names - {"kwargs"})

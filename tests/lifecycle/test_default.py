@@ -11,7 +11,6 @@ import pytest
 
 import meshcache
 from meshcache import Cache, ConfigError, NodeState
-from meshcache.config.notices import log_notice
 from meshcache.hashing import strip_variant
 from meshcache.lifecycle.default import _default, _start_in_worker
 from meshcache.logs import finish_logs
@@ -105,7 +104,6 @@ def test_a_preloading_master_leaves_warnings_to_its_workers(
     monkeypatch, caplog, replicas
 ):
     monkeypatch.setenv("MESHCACHE_WITNESS_TIMEOUT", "7s")
-    log_notice.cache_clear()
 
     create_cache_in("gunicorn.arbiter", monkeypatch)
 

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshcache import LoadTimeout
-from meshcache.config.notices import log_notice
 from meshcache.runtime.loading.chain import skip_store
 from meshcache.testing import isolated, time_travel
 from tests.memoized.test_contents import memoize, memoize_many
@@ -26,7 +25,6 @@ def test_only_a_chosen_timeout_cancels_a_call(caplog, decorate, limited):
         await asyncio.sleep(0.001)
         return dict.fromkeys(keys, "answer")
 
-    log_notice.cache_clear()
     options = {"node": {}, "function": {}, limited: {"load_timeout": 30}}
     with time_travel() as time, isolated(**options["node"]) as node:
         cached = decorate(node.cache("c"), ask, **options["function"])
