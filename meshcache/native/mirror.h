@@ -4,7 +4,7 @@
 
 #include "segment.h"
 
-enum { MIRROR_SLOTS = 1 << 15, MIRROR_SPARE_PART = 64 };
+enum { MIRROR_SLOTS = 1 << 18, MIRROR_SPARE_PART = 64 };
 
 typedef struct {
     entries *source, *target;
