@@ -61,9 +61,9 @@ def call_at_exit(stop: _Hook) -> None:
 
     def begin_exit() -> None:
         _note_exit()
-        atexit.unregister(logging.shutdown)  # The stop may have to warn.
         atexit.register(id, Last())
 
+    atexit.unregister(logging.shutdown)  # The stop may have to warn.
     atexit.register(begin_exit)
 
 
