@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from meshcache import native
@@ -77,10 +76,10 @@ def create_runner(
     """
     kind = ProcessKind.SCRIPT if lazy else kind
     if not SUPPORTED:
-        _warn_once(_PROCESS_LOCAL)
+        _log.warn_once(_PROCESS_LOCAL)
         return LocalRunner(config, on_event)
     if describe_extension() == _EXTENSION_MISSING:
-        _warn_once(_EXTENSION_MISSING)
+        _log.warn_once(_EXTENSION_MISSING)
     runner = _import_cluster_runner()(config, on_event, kind)
     native.adopt_forks()
     return runner.start(is_passive=is_passive)
@@ -95,8 +94,3 @@ def describe_extension() -> str | None:
     if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() in native.REFUSALS:
         return "The compiled extension is turned off by MESHCACHE_NATIVE."
     return _EXTENSION_MISSING
-
-
-@cache
-def _warn_once(message: str) -> None:
-    _log.warning(message)

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -78,12 +78,7 @@ def check_sandbox(config: Config, store: Path | None) -> None:
             ) from None
     if unit and not config.observer:
         for problem in _list_problems(_read_options(unit), config, store):
-            _warn_once(unit, problem)
-
-
-@lru_cache(maxsize=16)
-def _warn_once(unit: str, problem: str) -> None:
-    _log.warning("The systemd unit %s has %s.", unit, problem)
+            _log.warn_once("The systemd unit %s has %s.", unit, problem)
 
 
 def _find_unit() -> str:

@@ -33,7 +33,6 @@ from meshcache.transport.keys import derive_key
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - its permissions are checked
 
 _log = Logger("meshcache.store")
-_logged_reasons: set[str] = set()
 _first_paths: dict[str, Path] = {}
 """Where this process, or one that it was forked from, first opened each store."""
 
@@ -143,12 +142,11 @@ def open_host_store(config: Config, *, is_passive: bool = False) -> StoreHandle:
                 setting="runtime_dir" if is_in_runtime_dir else "arena_dir",
             )
         except StoreUnavailable as error:
-            if str(error) not in _logged_reasons and not is_guest:
-                _logged_reasons.add(str(error))
-                _log.warning(
+            if not is_guest:
+                _log.warn_once(
                     "Shared memory is unavailable, so this process uses a private "
                     "store and counts as a separate host: %s",
-                    error,
+                    str(error),
                 )
         else:
             try:

@@ -17,8 +17,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from meshcache.lifecycle.servers.signals import warn_once
 from meshcache.lifecycle.servers.workers import is_in_server
+from meshcache.logs import Logger
+
+_log = Logger("meshcache.node")
 
 
 def _list_installed(folder: Path) -> set[str] | None:
@@ -62,7 +64,7 @@ def warn_of_replaced_packages() -> None:
             gone = map(_name_package, before - now)
             replaced.update(name for name in gone if _is_imported(name, folder, now))
     if replaced and is_in_server():
-        warn_once(
+        _log.warn_once(
             f"This worker has inherited an old version of {', '.join(sorted(replaced))}"
             ", and may fail or mix it with the installed one. Restart the server, "
             "because a reload keeps what its master has imported."

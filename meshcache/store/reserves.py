@@ -9,7 +9,6 @@ renews ends, so removing the option takes effect without a new store.
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import lru_cache
 from typing import Final
 
 from meshcache.logs import Logger
@@ -54,7 +53,14 @@ def renew_reservations(store: Store, now: float) -> None:
     # If memory is short, the store is smaller than `max_bytes`; pressure.py says so.
     reserved, size = sum_declared(), max(store.shared.max_bytes, store.wanted_bytes)
     if 2 * reserved > size:
-        _warn_about_excess(reserved, size)
+        _log.warn_once(
+            "reserve= asks for %d bytes in all, but caches can keep only half of this "
+            "host's store of %d bytes; raise max_bytes (MESHCACHE_MAX_BYTES) to at "
+            "least %d, or reserve less",
+            reserved,
+            size,
+            2 * reserved,
+        )
 
     def write_rows() -> None:
         for at, row in _plan_changes(table.tolist(), second).items():
@@ -63,18 +69,6 @@ def renew_reservations(store: Store, now: float) -> None:
     if (_declared or any(table[::3])) and _plan_changes(table.tolist(), second):
         with suppress(LockUnavailable):
             next(store.with_shared_lock(write_rows), None)
-
-
-@lru_cache(maxsize=16)  # Each is logged once.
-def _warn_about_excess(reserved: int, size: int) -> None:
-    _log.warning(
-        "reserve= asks for %d bytes in all, but caches can keep only half of this "
-        "host's store of %d bytes; raise max_bytes (MESHCACHE_MAX_BYTES) to at least "
-        "%d, or reserve less",
-        reserved,
-        size,
-        2 * reserved,
-    )
 
 
 def _plan_changes(table: list[int], now: int) -> dict[int, tuple[int, int, int]]:

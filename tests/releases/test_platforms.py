@@ -11,7 +11,6 @@ from click.testing import CliRunner
 import meshcache
 from meshcache import native
 from meshcache.cli import main
-from meshcache.lifecycle import runners
 
 
 @pytest.mark.slow
@@ -31,7 +30,6 @@ def test_without_posix_the_cache_is_process_local_and_warns_once():
 def no_extension(monkeypatch):
     monkeypatch.setattr(native, "built", False)
     monkeypatch.delenv("MESHCACHE_NATIVE", raising=False)
-    runners._warn_once.cache_clear()
 
 
 @pytest.mark.parametrize(("switch", "warnings"), [("no", 0), ("", 1)])

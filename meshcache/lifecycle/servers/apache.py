@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import Final, final
 
 from meshcache.clock import NEVER, monotonic
-from meshcache.lifecycle.servers.signals import rely_on, warn_once
+from meshcache.lifecycle.servers.signals import rely_on
 from meshcache.lifecycle.shutdown import Expect, Notice
+from meshcache.logs import Logger
 
 KILL_SECONDS: Final = 3.0
 
@@ -32,6 +33,8 @@ _PID_FILES: Final = (
     "/run/httpd/httpd.pid",
     "/usr/local/apache2/logs/httpd.pid",
 )
+
+_log = Logger("meshcache.node")
 
 
 @final
@@ -75,7 +78,7 @@ def read_notice() -> Notice | None:
 def warn_of_large_cache(measure_bytes: Callable[[], int]) -> None:
     """Warn if a host without backups has more than it could hand over in a stop."""
     if is_mod_wsgi() and measure_bytes() > MAX_HANDOVER_BYTES:
-        warn_once(
+        _log.warn_once(
             f"This host has over {MAX_HANDOVER_BYTES // 10**6} MB of entries, and "
             f"Apache allows {KILL_SECONDS:.0f} s to hand them over, in a reload as in "
             "a stop. Visitors may then miss some of them. Keep backups (replicas=1) "

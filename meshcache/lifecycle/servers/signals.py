@@ -13,7 +13,6 @@ from typing import Any
 from meshcache.logs import Logger
 
 _log = Logger("meshcache.node")
-_warned: dict[str, object] = {}
 
 
 def find_sigterm_receiver(module: str) -> Any:
@@ -56,12 +55,6 @@ def hold_off_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, handler)
 
 
-def warn_once(message: str) -> None:
-    """Log a warning, unless a thread of this process has logged it before."""
-    if _warned.setdefault(message, mine := object()) is mine:
-        _log.warning(message)
-
-
 @contextmanager
 def rely_on(server: str) -> Iterator[None]:
     """Warn, and skip the rest of the block, if a server lacks what the block uses.
@@ -71,7 +64,7 @@ def rely_on(server: str) -> Iterator[None]:
     try:
         yield
     except (AttributeError, LookupError, TypeError, ValueError):
-        warn_once(
+        _log.warn_once(
             f"meshcache does not recognise this release of {server}, which may end its "
             "workers before they have handed this host's entries over. Upgrade "
             "meshcache, or keep backups (replicas=1)."

@@ -17,11 +17,7 @@ from enum import Enum, auto
 from typing import Final, TypeAlias, final
 
 from meshcache.lifecycle.servers import apache, celery, gunicorn, rq, uwsgi
-from meshcache.lifecycle.servers.signals import (
-    exit_on_sigterm,
-    is_sigterm_handled,
-    warn_once,
-)
+from meshcache.lifecycle.servers.signals import exit_on_sigterm, is_sigterm_handled
 from meshcache.lifecycle.servers.stacks import (
     Stack,
     is_in,
@@ -30,6 +26,9 @@ from meshcache.lifecycle.servers.stacks import (
     list_own_calls,
 )
 from meshcache.lifecycle.sockets import is_listening
+from meshcache.logs import Logger
+
+_log = Logger("meshcache.node")
 
 
 class _Phase(Enum):
@@ -194,7 +193,7 @@ def warn_of_late_start() -> None:
         advice = "Pass a module that defines your caches to `rq worker --config`"
     else:
         advice = "Call meshcache.start() when the worker starts"
-    warn_once(
+    _log.warn_once(
         "This worker joined the cluster only when it first used a cache. While no "
         "worker has done so, as after a reload, the other hosts cannot read this "
         f"host's entries or hand theirs over to it. {advice}."
@@ -205,7 +204,7 @@ def warn_of_late_start() -> None:
 def warn_of_abrupt_stop(remedy: str | None = None) -> None:
     """Name the option that could keep this process from handing the entries over."""
     if remedy := remedy or _find_remedy():
-        warn_once(
+        _log.warn_once(
             "A stop of this server can end it before it has handed this host's entries "
             f"over. {remedy}."
         )
