@@ -91,14 +91,14 @@ def resize_if_needed(
         with suppress(_Abandoned):
             _replace_segments(handle, handle.path, wanted, is_stopping, on_replaced)
     except (OSError, LockUnavailable) as error:
-        if not store.closed:
-            _log.warning(
-                "could not resize the store to %d bytes: %r. A resize needs free "
-                "memory for a quarter of the store, so free some, or raise %s.",
-                wanted,
-                error,
-                describe_limit(handle.path),
+        reason = repr(error)
+        if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.ENOMEM}:
+            reason = (
+                "that needs free memory for up to a quarter of the store; free some, "
+                f"or raise {describe_limit(handle.path)}"
             )
+        if not store.closed:  # Each round of maintenance tries again.
+            _log.warn_once("could not resize the store to %d bytes: %s", wanted, reason)
     finally:
         handle.locks.free(RESIZE)
 
@@ -217,7 +217,7 @@ class _Copy:
             slot, code, lost = self._target.mirror(*step)
             self.lost += lost
             if code == Code.TOO_LARGE:
-                raise OSError(errno.ENOSPC, "the held locks do not fit into that size")
+                raise OSError(errno.EFBIG, "the held locks do not fit into that size")
             if code:
                 self._grow(code - Code.RESERVE)
 

@@ -212,10 +212,11 @@ def test_a_resize_without_memory_keeps_the_store_and_warns(path, monkeypatch, ca
         patch.setattr("meshcache.host.files.read_free_memory", lambda _folder: 0)
         place.store.shared.processes[1] = 2 * SIZE
         resize_if_needed(place)
+        resize_if_needed(place)
 
     assert (SIZE, files) == (size_of(place), sorted(place.path.iterdir()))
     assert {b"kept"} == {read(place, key) for key in KEYS}
-    assert "needs free memory for a quarter of the store" in caplog.text
+    assert 1 == caplog.text.count("needs free memory for up to a quarter")
     place.leave()
 
 
