@@ -384,6 +384,8 @@ class Config(Deprecated):
         check_gateways(self, insecure=self.insecure)
         with defer_logs():  # The default node is created under a lock.
             _report_unused(self)
+            for problem in describe_published(self):
+                log_notice(f"{problem}. {secrets.PUBLISHED_REMEDY}")
             warn_about_deprecated(self)
 
     @classmethod
@@ -482,6 +484,21 @@ def preset_values(name: object) -> Mapping[str, Any]:
             "preset", name, f"no such preset; choose {' or '.join(PRESETS)}"
         )
     return found
+
+
+def describe_published(config: Config) -> list[str]:
+    """Return a sentence for each setting that has an example from the manual."""
+    given = {
+        "secret": [config.secret],
+        "accepted_secrets": config.accepted_secrets,
+        "gateway_password": [config.gateway_password],
+    }
+    return [
+        f"{name} has an example from the manual, so anybody who can connect can read "
+        "and write this cache"
+        for name, values in given.items()
+        if secrets.PUBLISHED.intersection(values)
+    ]
 
 
 def _check_orders(config: Config) -> None:

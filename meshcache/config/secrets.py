@@ -16,6 +16,20 @@ MAX_LENGTH: Final = 1024
 MAX_ACCEPTED: Final = 3
 """Additional secrets. Each can cost a failed handshake per connection."""
 
+PUBLISHED: Final = frozenset(
+    {
+        "only-for-this-tutorial",
+        "replace-this-password",
+        "replace-this-with-a-random-secret",
+    }
+)
+"""Examples that the manual has printed. Refusing them would stop running sites."""
+
+PUBLISHED_REMEDY: Final = (
+    "Make a new one with `openssl rand -hex 32`; docs/guides/operations.md says how to "
+    "rotate a secret."
+)
+
 _MAX_FILE_LENGTH: Final = 16_384
 
 
