@@ -79,11 +79,18 @@ class NotReady(MeshCacheError, TimeoutError):
 
 
 class PeerUnavailable(MeshCacheError):
-    """The owner is unreachable, or this host is cut off: the write was not done."""
+    """The owner is unreachable, or this host is cut off.
+
+    The write was not done, unless this is the subclass `PeerTimeout`. So catch that one
+    first if you repeat the write.
+    """
 
 
 class PeerTimeout(PeerUnavailable, TimeoutError):
-    """The owner timed out or failed: the write may or may not have been done."""
+    """The owner timed out or failed: the write may or may not have been done.
+
+    Do not repeat an `incr` after it, because that could count twice.
+    """
 
 
 class LoadError(MeshCacheError):
