@@ -32,6 +32,8 @@ def main(argv: list[str] | None = None) -> int:
     _find_imports()
     parser = _parser()
     options = parser.parse_args(argv)
+    if sys.platform == "win32":
+        sys.exit("The demo needs WSL, because processes share no cache on Windows.")
     try:
         if options.worker is not None:
             return _work(options.worker)

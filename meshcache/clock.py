@@ -60,7 +60,9 @@ _CLOCK_ID: Final[int | None] = getattr(
 )
 
 monotonic: Callable[[], float] = (
-    time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
+    partial(time.monotonic)  # freezegun replaces the bare function in every module.
+    if _CLOCK_ID is None
+    else partial(time.clock_gettime, _CLOCK_ID)
 )
 """Return the seconds since boot, including sleep. native/desk.h uses the same clock."""
 

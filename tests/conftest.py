@@ -32,6 +32,9 @@ from tests.selection import has_only_slow_tests, mark_release_tests
 PATIENCE = 10.0
 """Seconds until `until` gives up. Nothing takes long; a loaded machine may."""
 
+OPEN_FILES = 1024
+"""The usual limit on Linux, within which the tests stay."""
+
 # Two busy cores make any deadline a coin toss. A failure prints how to replay it.
 # `--hypothesis-profile=thorough` tries four times as many examples.
 settings.register_profile("quick", deadline=None, print_blob=True, max_examples=25)
@@ -39,6 +42,18 @@ settings.register_profile("thorough", settings.get_profile("quick"), max_example
 # The same examples every time, so that a red build is about the change.
 settings.register_profile("ci", settings.get_profile("quick"), derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "quick")
+
+
+def pytest_configure() -> None:
+    if os.name == "nt":
+        pytest.exit("the tests need WSL, because processes share no cache on Windows")
+    import resource
+
+    # A terminal of macOS allows 256 open files, and ZeroMQ needs twice as many there.
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -9,7 +9,7 @@ import sys
 
 try:
     from meshcache.cli import cluster, development, doctor, entries, servers
-    from meshcache.cli.options import main
+    from meshcache.cli.options import add_command, main
 except ModuleNotFoundError as missing:
     if (missing.name or "").partition(".")[0] not in {"click", "rich"}:
         raise
@@ -24,4 +24,4 @@ __all__ = ["main"]
 
 for _module in (cluster, development, doctor, entries, servers):
     for _command in _module.COMMANDS:
-        main.add_command(_command)
+        add_command(_command)

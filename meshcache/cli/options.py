@@ -11,6 +11,7 @@ import click
 from meshcache.cli.output import escape
 from meshcache.config.units import seconds
 from meshcache.errors import ConfigError, MeshCacheError
+from meshcache.host.locks import SUPPORTED
 from meshcache.lifecycle.runners import describe_extension
 
 Command: TypeAlias = Callable[..., None]
@@ -55,6 +56,19 @@ def main() -> None:
     The secret, and any setting without an option, is read from MESHCACHE_* environment
     variables. Run this command with the same variables as your application.
     """
+
+
+def add_command(command: click.Command) -> None:
+    """Add a subcommand. On Windows, one that needs other processes only says so."""
+    if not SUPPORTED and command.name != "metrics":
+        command.callback = _ask_for_wsl
+    main.add_command(command)
+
+
+def _ask_for_wsl(**_options: object) -> None:
+    raise click.ClickException(
+        "this command needs WSL, because processes share no cache on Windows"
+    )
 
 
 def combine_options(

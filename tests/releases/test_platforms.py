@@ -1,9 +1,6 @@
-"""Platforms that lack POSIX shared memory or the compiled extension."""
+"""Platforms that lack the compiled extension."""
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -11,19 +8,6 @@ from click.testing import CliRunner
 import meshcache
 from meshcache import native
 from meshcache.cli import main
-
-
-@pytest.mark.slow
-def test_without_posix_the_cache_is_process_local_and_warns_once():
-    app = Path(__file__).with_name("windows_app.py")
-
-    done = subprocess.run(
-        [sys.executable, app], capture_output=True, text=True, check=False
-    )
-
-    assert "1 member\n" == done.stdout, done.stderr
-    (warning,) = done.stderr.splitlines()
-    assert "within this process only" in warning
 
 
 @pytest.fixture
