@@ -1,8 +1,8 @@
 """Key hashes and partitions: the first step from a key to the host that holds it.
 
-A *full key* is the cache's name, a NUL byte and the encoded key. Its hash is xxh3-64.
-The hashes are cut into equal ranges, the *partitions*, and `placement` gives each
-partition to a host.
+A *full key* is the cache's name, a NUL byte and the application's key as bytes
+(`codec.keys`). Its hash is xxh3-64. The hashes are cut into equal ranges, the
+*partitions*, and `placement` gives each partition to a host.
 
 A memoized function's full key has a prefix, its *variant*: a marker and 8 bytes that
 tell one version of the function's code from another. The hash excludes the variant, so
@@ -58,6 +58,9 @@ def set_hash(items: list[bytes]) -> int:
 
 
 def list_caches(key: bytes) -> tuple[bytes, bytes]:
-    """Return the caches whose clear covers a full key. `a|b` is a part of `a`."""
+    """Return the caches whose clear covers a full key.
+
+    A memoized function's name is `cache|function|version`, and its cache covers it too.
+    """
     cache = strip_variant(key).partition(b"\0")[0]
     return cache, cache.partition(b"|")[0]

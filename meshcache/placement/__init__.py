@@ -1,4 +1,4 @@
 """The assignment of partitions to hosts.
 
-Nodes do not negotiate: each computes the same table from the same members.
+Processes do not negotiate: each computes the same table from the same members.
 """

@@ -3,8 +3,7 @@
 Each host has a *score* for each partition: a hash of the host's id and the partition's
 number. The partition *prefers* the host with the highest score, so all processes agree
 without a message, whatever the order of joins. A new host is scored against all
-partitions. When a host leaves, only its partitions are scored again. In this file and
-in `placement`, a "node" is a whole host, under the host's id.
+partitions. When a host leaves, only its partitions are scored again.
 
 A host's *weight* says how large its share should be, compared with the others'.
 With unequal weights, a score s between 0 and 1 becomes s^(1/weight). Each host is then
@@ -23,114 +22,112 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache import native
 from meshcache.hashing import PARTITIONS
-from meshcache.model import NodeId, split_location
+from meshcache.model import split_location
+from meshcache.placement.table import NO_HOST
 from meshcache.sets import EVERY, held_by, members
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 
-_NO_NODE: Final = NodeId(b"")
-
-
 @final
 class Choices:
-    """The nodes, and the preferred node of each partition.
+    """The hosts, and the preferred host of each partition.
 
-    `first` and `nodes` are read-only. Takes about 260 KB for any number of nodes.
+    `first` and `hosts` are read-only. Takes about 260 KB for any number of hosts.
     Confined to the I/O thread.
     """
 
-    __slots__ = ("_best", "_weights", "first", "nodes")
+    __slots__ = ("_best", "_weights", "first", "hosts")
 
     def __init__(self) -> None:
-        self.nodes: frozenset[NodeId] = frozenset()
+        self.hosts: frozenset[bytes] = frozenset()
         # All 0 if the weights are equal, in which case scores are unweighted.
-        self._weights: dict[NodeId, int] = {}
-        self.first: list[NodeId] = [_NO_NODE] * PARTITIONS
+        self._weights: dict[bytes, int] = {}
+        self.first: list[bytes] = [NO_HOST] * PARTITIONS
         # The winning scores. An array takes a fifth of the memory of a list.
         self._best = array("Q", bytes(8 * PARTITIONS))
 
-    def change(self, weights: Mapping[NodeId, int], most: int | None = None) -> bool:
-        """Replace the set of nodes.
+    def change(self, weights: Mapping[bytes, int], most: int | None = None) -> bool:
+        """Replace the set of hosts.
 
         Args:
-            weights: the weight of every node.
-            most: the maximum number of new nodes to score in this call.
+            weights: the weight of every host.
+            most: the maximum number of new hosts to score in this call.
 
         Returns:
-            whether all new nodes have been scored.
+            whether all new hosts have been scored.
         """
         differ = len(set(weights.values())) > 1
-        wanted = {node: weight * differ for node, weight in weights.items()}
-        stayed = {n: w for n, w in self._weights.items() if wanted.get(n) == w}
-        orphans = self._release(self.nodes - stayed.keys())
+        wanted = {host: weight * differ for host, weight in weights.items()}
+        stayed = {h: w for h, w in self._weights.items() if wanted.get(h) == w}
+        orphans = self._release(self.hosts - stayed.keys())
         self._weights = stayed
-        for node, weight in stayed.items():
-            contest(node, orphans, self.first, self._best, weight)
+        for host, weight in stayed.items():
+            contest(host, orphans, self.first, self._best, weight)
         new = wanted.keys() - stayed.keys()
-        for node in islice(new, most):
-            self._weights[node] = wanted[node]
-            contest(node, EVERY, self.first, self._best, wanted[node])
-        self.nodes = frozenset(self._weights)
-        return len(self.nodes) == len(weights)
+        for host in islice(new, most):
+            self._weights[host] = wanted[host]
+            contest(host, EVERY, self.first, self._best, wanted[host])
+        self.hosts = frozenset(self._weights)
+        return len(self.hosts) == len(weights)
 
-    def scores(self, node: NodeId, partitions: Iterable[int]) -> Iterator[int]:
-        """Return the score of *node* for each of *partitions*."""
-        return _scores(node, partitions, self._weights[node])
+    def scores(self, host: bytes, partitions: Iterable[int]) -> Iterator[int]:
+        """Return the score of *host* for each of *partitions*."""
+        return _scores(host, partitions, self._weights[host])
 
-    def order(self, partition: int) -> list[tuple[int, NodeId]]:
-        """Return all nodes with their inverted scores for *partition*.
+    def order(self, partition: int) -> list[tuple[int, bytes]]:
+        """Return all hosts with their inverted scores for *partition*.
 
-        The smallest item is the preferred node. The smaller id wins a tie.
+        The smallest item is the preferred host. The smaller id wins a tie.
         """
         weights = self._weights
         plain = map(score, weights, repeat(partition))
         if not any(weights.values()):
-            return [(~s, node) for s, node in zip(plain, weights, strict=False)]
+            return [(~s, host) for s, host in zip(plain, weights, strict=False)]
         pairs = zip(plain, weights.items(), strict=False)
-        return [(~_weighted(s, weight), node) for s, (node, weight) in pairs]
+        return [(~_weighted(s, weight), host) for s, (host, weight) in pairs]
 
-    def _release(self, gone: frozenset[NodeId]) -> list[int]:
-        """Unassign and return the partitions that preferred a node in *gone*."""
+    def _release(self, gone: frozenset[bytes]) -> list[int]:
+        """Unassign and return the partitions that preferred a host in *gone*."""
         if not gone:
             return []
         orphans = members(held_by(self.first, gone))
         for partition in orphans:
-            self.first[partition] = _NO_NODE
+            self.first[partition] = NO_HOST
             self._best[partition] = 0
         return orphans
 
 
 @native.contest
 def contest(
-    node: NodeId,
+    host: bytes,
     partitions: Sequence[int],
-    first: list[NodeId],
+    first: list[bytes],
     best: array[int],
     weight: int,
 ) -> None:
-    """Make *node* the preferred host of those *partitions* where it scores highest.
+    """Make *host* the preferred host of those *partitions* where it scores highest.
 
     The smaller id wins a tie, so that the order of joins does not matter.
 
     Args:
-        node: the host.
+        host: the host's id.
         partitions: the partitions to score.
         first: the preferred host of every partition.
         best: the scores of those hosts.
-        weight: the node's weight; 0 if all weights are equal.
+        weight: the host's weight; 0 if all weights are equal.
     """
     before = map(best.__getitem__, partitions)
-    scores = _scores(node, partitions, weight)
+    scores = _scores(host, partitions, weight)
     for p, new, old in zip(partitions, scores, before, strict=True):
-        if new >= old and (new > old or not first[p] or node < first[p]):
-            first[p] = node
+        if new >= old and (new > old or not first[p] or host < first[p]):
+            first[p] = host
             best[p] = new
 
 
-def _scores(node: NodeId, partitions: Iterable[int], weight: int) -> Iterator[int]:
-    plain = map(score, repeat(node), partitions)
+def _scores(host: bytes, partitions: Iterable[int], weight: int) -> Iterator[int]:
+    plain = map(score, repeat(host), partitions)
     return (_weighted(s, weight) for s in plain) if weight else plain
 
 
@@ -141,11 +138,11 @@ def _weighted(plain: int, weight: int) -> int:
 # --- Rendezvous hashing (highest random weight) -------------------------------------
 #
 # Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (1998).
-# Every node has a fixed score for every partition, and the highest wins. So a partition
-# moves only when its highest-scoring node joins or leaves.
+# Every host has a fixed score for every partition, and the highest wins. So a partition
+# moves only when its highest-scoring host joins or leaves.
 
 score: Final = xxh3_64_intdigest
-"""`score(node_id, partition)`: xxh3-64 of the id, seeded with the partition.
+"""`score(host_id, partition)`: xxh3-64 of the id, seeded with the partition.
 
 There is no wrapper, because a join calls it 16,384 times. Scores are part of the
 protocol; tests/placement/test_table.py has the golden table.
@@ -154,6 +151,7 @@ protocol; tests/placement/test_table.py has the golden table.
 
 # --- Failure domains: the hosts that are likely to be lost together -----------------
 #
+# A host's *location* names its machine, and its availability *zone* if that is set.
 # A partition's backup is on the host that would own it if its owner's domain were lost.
 # Owners do not depend on domains, so every release computes the same table.
 
@@ -165,9 +163,10 @@ def find_domain(locations: Mapping[int, int], host: int) -> set[int]:
     without a zone shares it with no other.
 
     Args:
-        locations: the `Member.location` of every host, by store id. A converted
-            store starts without them, and the domain is then the host alone.
-        host: a store id.
+        locations: the `Member.location` of every host, by the id of its store. A store
+            that an older release has left lacks them at first, and the domain is then
+            the host alone.
+        host: the id of a host's store.
     """
     if host not in locations or not all(locations.values()):
         return {host}

@@ -19,8 +19,9 @@ class Table:
     """The owner of each partition. Immutable and thread-safe.
 
     `members` are the owners, sorted by id. `host_ids` has each partition's host, by
-    `Member.host_id`, or `NO_HOST`; a host's members own its partitions in turn. Tables
-    with the same `epoch` agree on every owner. An empty table has epoch 0.
+    `Member.host_id`, or `NO_HOST`; a host's members own its partitions in turn. `epoch`
+    is a digest of the members, so tables with the same one agree on every owner. It is
+    0 for an empty table.
     """
 
     __slots__ = ("_by_host", "epoch", "host_ids", "members")

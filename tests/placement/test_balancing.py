@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.choices import Choices, score
-from meshcache.placement.placement import NODES_MAX, balance, capacity
+from meshcache.placement.placement import MAX_HOSTS, balance, capacity
 
 
 def seated(choices, seats):
     """Seat all partitions where each node has so many seats."""
-    return balance(choices, dict.fromkeys(choices.nodes, seats))
+    return balance(choices, dict.fromkeys(choices.hosts, seats))
 
 
 def choices_of(nodes):
@@ -46,13 +46,13 @@ def test_up_to_64_nodes_the_limit_is_a_tenth_above_the_mean(nodes):
 
 
 def test_the_total_capacity_always_covers_all_partitions():
-    short = [n for n in range(1, NODES_MAX + 1) if n * capacity(n) < PARTITIONS]
+    short = [n for n in range(1, MAX_HOSTS + 1) if n * capacity(n) < PARTITIONS]
 
     assert [] == short
 
 
 def test_adding_a_node_never_raises_the_capacity_of_another():
-    seats = [capacity(nodes) for nodes in range(1, NODES_MAX + 1)]
+    seats = [capacity(nodes) for nodes in range(1, MAX_HOSTS + 1)]
 
     assert sorted(seats, reverse=True) == seats
 
@@ -63,7 +63,7 @@ def test_beyond_64_nodes_the_limit_is_in_standard_deviations():
 
 def test_too_many_nodes_are_refused():
     with pytest.raises(AssertionError):
-        capacity(NODES_MAX + 1)
+        capacity(MAX_HOSTS + 1)
 
 
 def test_with_enough_capacity_every_partition_gets_its_first_choice():

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
-from meshcache.placement.placement import NODES_MAX, Placement
+from meshcache.placement.placement import MAX_HOSTS, Placement
 from meshcache.placement.table import find_moved
 
 SIZES = [2, 3, 4, 8, 16, 32, 64]
@@ -145,12 +145,12 @@ def test_the_latest_epoch_wins_for_a_duplicate_id():
 
 def test_too_many_members_are_refused_and_nothing_changes():
     placement = Placement()
-    many = [member(NodeId(n.to_bytes(16, "big"))) for n in range(NODES_MAX + 1)]
+    many = [member(NodeId(n.to_bytes(16, "big"))) for n in range(MAX_HOSTS + 1)]
 
     with pytest.raises(AssertionError):
         placement.update(many)
     assert () == placement.table.members
-    assert not placement._choices.nodes
+    assert not placement._choices.hosts
 
 
 @pytest.mark.slow

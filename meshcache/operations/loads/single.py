@@ -1,9 +1,12 @@
 """Loading one key that is missing or expired.
 
-One request returns the stored value or the lease to load it (`lease.acquire`). An
-expired value may be served during a background refresh (`stale`), or only if the load
-fails or is slow (`stale_if_error`); `freshness` has the rules. A background refresh is
-a load that asks for a version newer than the stored one.
+`_fetch_or_load` has the flow: `lease.acquire` returns the stored value, or the *lease*
+that lets this caller run the loader for all others (`load_with_lease`). These functions
+are generators, which yield whatever they must wait for (`operations.steps`).
+
+An expired value may be served during a background refresh (`stale`), or only if the
+load fails or is slow (`stale_if_error`); `freshness` has the rules. A background
+refresh is a load that asks for a version newer than the stored one.
 """
 
 from __future__ import annotations
