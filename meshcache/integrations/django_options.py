@@ -16,8 +16,8 @@ from meshcache.integrations.redis_settings import (
     describe_server,
     drop_redis_options,
     find_advice,
+    warn_once,
 )
-from meshcache.logs import Logger
 from meshcache.operations.options import Options
 
 __all__ = ["open_caches", "open_reserving_caches", "warn_about_misplaced"]
@@ -48,8 +48,6 @@ KEY_SETTINGS: Final = {
 
 _NEXT_URL: Final = re.compile(r"[,;]\s*(?=\w+://)")
 
-_log = Logger("meshcache.integrations")
-
 
 def open_caches(
     location: str | Sequence[str], options: Mapping[str, Any]
@@ -75,14 +73,13 @@ def _warn_about_ignored(options: tuple[str, ...]) -> None:
     foreign = []
     for option in options:
         if remedy := _find_remedy(option):
-            _log.warn_once("%s in the OPTIONS of CACHES is ignored: %s", option, remedy)
+            warn_once(f"{option} in the OPTIONS of CACHES is ignored: {remedy}")
         elif drop_redis_options({option: None}, "CACHES") and option not in _CULLING:
             foreign.append(option)
     if foreign:
-        _log.warn_once(
-            "meshcache ignores %s in the OPTIONS of CACHES; remove "
-            "them, unless the application reads them itself",
-            ", ".join(foreign),
+        warn_once(
+            f"meshcache ignores {', '.join(foreign)} in the OPTIONS of CACHES; remove "
+            "them, unless the application reads them itself"
         )
 
 
@@ -118,7 +115,7 @@ def warn_about_misplaced(names: tuple[str, ...]) -> None:
             remedy = advise_variable(name)
         else:
             continue
-        _log.warn_once("%s beside BACKEND in CACHES is ignored: %s", given, remedy)
+        warn_once(f"{given} beside BACKEND in CACHES is ignored: {remedy}")
 
 
 def open_reserving_caches(aliases: Mapping[str, Mapping[str, Any]]) -> None:
@@ -153,9 +150,9 @@ def _choose_name(location: object, options: Mapping[str, Any]) -> str:
         )
     if "://" not in name:
         return name
-    _log.warn_once(
+    warn_once(
         "LOCATION in CACHES is a URL, but meshcache uses it only to name the cache; "
-        'replace it with a name such as "sessions"',
+        'replace it with a name such as "sessions"'
     )
     url = _NEXT_URL.split(name)[0]
     database = options.get("db", options.get("DB"))

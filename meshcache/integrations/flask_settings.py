@@ -6,14 +6,11 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import Any, Final
 
-from meshcache.integrations.redis_settings import describe_server
-from meshcache.logs import Logger
+from meshcache.integrations.redis_settings import describe_server, warn_once
 
 __all__ = ["describe_leftover_server", "find_config", "read_key_prefix"]
 
 _DEFAULT_PREFIX: Final = "flask_cache_"
-
-_log = Logger("meshcache.integrations")
 
 
 def find_config(caller: FrameType | None) -> Mapping[str, Any]:
@@ -27,9 +24,9 @@ def find_config(caller: FrameType | None) -> Mapping[str, Any]:
     config = caller.f_locals.get("config")
     if isinstance(config, Mapping) and "CACHE_TYPE" in config:
         return config
-    _log.warn_once(
+    warn_once(
         "CACHE_KEY_PREFIX cannot be read in this release of Flask-Caching; give each "
-        'cache its own CACHE_OPTIONS = {"name": ...} to keep them apart',
+        'cache its own CACHE_OPTIONS = {"name": ...} to keep them apart'
     )
     return {}
 
@@ -48,10 +45,9 @@ def describe_leftover_server(config: Mapping[str, Any]) -> str:
     leftover = sorted(k for k in config if k.startswith("CACHE_REDIS_") and config[k])
     if not leftover:
         return ""
-    _log.warn_once(
-        "meshcache connects to no Redis server; remove %s. If the "
-        "server or database kept two caches apart, give each its own CACHE_KEY_PREFIX",
-        ", ".join(leftover),
+    warn_once(
+        f"meshcache connects to no Redis server; remove {', '.join(leftover)}. If the "
+        "server or database kept two caches apart, give each its own CACHE_KEY_PREFIX"
     )
     host = config.get("CACHE_REDIS_HOST") or "localhost"
     port = config.get("CACHE_REDIS_PORT") or 6379

@@ -18,6 +18,7 @@ __all__ = [
     "describe_server",
     "drop_redis_options",
     "find_advice",
+    "warn_once",
 ]
 
 _NO_SERVER: Final = "there is no Redis server to connect to"
@@ -57,14 +58,10 @@ def drop_redis_options(options: Mapping[str, Any], setting: str) -> dict[str, An
     """Return *options* without those of Redis clients, and warn about each of those."""
     for option in filter(find_advice, options):
         if option.lower() in Config.__dataclass_fields__:  # Such as `cluster`.
-            _log.warn_once(
-                "%s in %s is ignored: %s", option, setting, advise_variable(option)
-            )
+            warn_once(f"{option} in {setting} is ignored: {advise_variable(option)}")
         else:
             advice = find_advice(option)
-            _log.warn_once(
-                "the Redis option %s in %s is ignored: %s", option, setting, advice
-            )
+            warn_once(f"the Redis option {option} in {setting} is ignored: {advice}")
     return {k: value for k, value in options.items() if not find_advice(k)}
 
 
@@ -90,3 +87,8 @@ def describe_server(url: str, database: object = None) -> str:
     if database in {None, 0, "0"}:
         return address + path
     return f"{address or path}/{database}"
+
+
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has logged it before."""
+    _log.warn_once("%s", message)
