@@ -88,11 +88,19 @@ class _RealTime:
     __index__ = getattr(time, "CLOCK_REALTIME", 0).__index__
 
 
-_read_wall_ns: Final = (
-    partial(time.time_ns)
-    if _CLOCK_ID is None
-    else partial(time.clock_gettime_ns, cast("int", _RealTime()))
-)
+if sys.platform == "win32":
+    import ctypes
+
+    def _read_wall_ns() -> int:
+        """Ask Windows itself, because time-machine patches the inside of `time`."""
+        ticks = ctypes.c_uint64()  # Of 100 ns, since the year 1601.
+        ctypes.windll.kernel32.GetSystemTimePreciseAsFileTime(ctypes.byref(ticks))
+        return 100 * ticks.value - 11_644_473_600 * 10**9
+
+elif _CLOCK_ID is None:
+    _read_wall_ns = partial(time.time_ns)
+else:
+    _read_wall_ns = partial(time.clock_gettime_ns, cast("int", _RealTime()))
 
 time_ns: Callable[[], int] = partial(_read_wall_ns)
 """Return the nanoseconds since the epoch, for versions. `time_travel` replaces it."""

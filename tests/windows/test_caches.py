@@ -70,7 +70,8 @@ def test_tasks_share_a_load(cache):
 def test_time_travel_expires_an_entry(cache):
     cache.set("tea", 3, ttl=600)
 
-    with time_travel(601):
+    with time_travel() as clock:
+        clock.advance(601)
         assert cache.get("tea") is None
 
 
@@ -78,6 +79,7 @@ def test_time_travel_expires_an_entry(cache):
 @pytest.mark.parametrize("freeze", [freezegun.freeze_time, time_machine.travel])
 def test_a_frozen_date_does_not_move_the_clocks_of_a_cache(cache, freeze, year):
     cache.set("before", 1, ttl=600)
+    started = time.time()
 
     with freeze(datetime(year, 1, 1, tzinfo=UTC)):
         cache.set("during", 2, ttl=600)
@@ -87,7 +89,7 @@ def test_a_frozen_date_does_not_move_the_clocks_of_a_cache(cache, freeze, year):
         read_meanwhile = meshcache.clock.read_wall_time()
 
     assert [1, 2] == [*map(cache.get, ["before", "during"])]
-    assert datetime.fromtimestamp(read_meanwhile, UTC).year != year
+    assert started - 1 < read_meanwhile < time.time() + 1
 
 
 def test_django_stores_and_counts(cache):
