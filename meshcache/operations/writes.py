@@ -756,7 +756,7 @@ def _unreachable_error(item: Change, result: Unreached) -> PeerUnavailable:
     if result.unknown:
         return PeerTimeout(
             f"{what}: {where} did not answer, so the write may or may not have been "
-            "done; read it back, and do not repeat an increment, which could count twice"
+            "done; read it back, and never repeat an increment: it could count twice"
         )
     return PeerUnavailable(
         f"{what}: {where} cannot be reached, so the write was not done; "
