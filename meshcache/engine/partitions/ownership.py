@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from meshcache.clock import NEVER
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
-from meshcache.model import NodeId, host_id_of
+from meshcache.model import host_id_of
 from meshcache.placement.choices import find_domain
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import NO_HOST
@@ -198,7 +198,7 @@ class Ownership:
 
     def place(self, hosts: Mapping[int, int]) -> list[bytes]:
         """Return the owner of each partition among hosts with these weights."""
-        names = {NodeId(host_id_of(store)): w for store, w in hosts.items() if w}
+        names = {host_id_of(store): w for store, w in hosts.items() if w}
         return self._placement.place(names)
 
     def place_backups(
