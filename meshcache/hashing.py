@@ -57,6 +57,13 @@ def set_hash(items: list[bytes]) -> int:
     return xxh3_64_intdigest(joined)
 
 
+def split_region(name: str) -> tuple[str, str, str]:
+    """Return the parts of `cache|function|version`. Those that *name* lacks are ""."""
+    cache, _, rest = name.partition("|")
+    function, _, version = rest.partition("|")
+    return cache, function, version
+
+
 def list_caches(key: bytes) -> tuple[bytes, bytes]:
     """Return the caches whose clear covers a full key.
 

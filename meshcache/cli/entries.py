@@ -36,7 +36,13 @@ from meshcache.codec.keys import decode_key
 from meshcache.config import Config
 from meshcache.config.units import seconds
 from meshcache.errors import KeyRefused, PeerUnavailable, SerializationError
-from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash, strip_variant
+from meshcache.hashing import (
+    VARIANT,
+    VARIANT_BYTES,
+    key_hash,
+    split_region,
+    strip_variant,
+)
 from meshcache.host.lingering import find_lingering
 from meshcache.host.stores import remove_idle_stores
 from meshcache.lifecycle.stores import store_path
@@ -273,7 +279,7 @@ def _describe_unknown(node: Node, cache: str) -> str | None:
         for report in node.reports().values()
         for name, counts in report.get("caches", {}).items()
         if is_in_use(counts)
-        for each in (name, name.partition("|")[0])
+        for each in (name, split_region(name)[0])
     }
     if shorten_name(cache) in known or any(_scan(node, cache)):
         return None
@@ -347,7 +353,7 @@ def _find_names(node: Node, cache: str | None, function: str | None) -> set[str]
         # The module, and the class of a method, are optional.
         pattern = re.compile(rf"\|([^|]*[:.])?{re.escape(function)}\|")
         return set(filter(pattern.search, names))
-    return names if cache else {name.partition("|")[0] for name in names}
+    return names if cache else {split_region(name)[0] for name in names}
 
 
 @click.command()

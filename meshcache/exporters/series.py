@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshcache.counters import Metric
+from meshcache.hashing import split_region
 from meshcache.lifecycle.stats.sections import READS, SECTIONS
 from meshcache.runtime.metrics.figures import CacheFigures
 
@@ -93,7 +94,7 @@ def _read_tiers(stats: Stats) -> Points:
 def _read_caches(key: str, stats: Stats) -> Points:
     for name, figures in stats["caches"].items():
         if key in figures:
-            cache, _, function = name.partition("|")
+            cache, function, _ = split_region(name)
             yield (cache, function), figures[key]
 
 

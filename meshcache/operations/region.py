@@ -33,7 +33,7 @@ from meshcache.errors import (
     MeshCacheError,
     ValueTooLarge,
 )
-from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash
+from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash, split_region
 from meshcache.lifecycle import default
 from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
@@ -379,7 +379,7 @@ class Region:
     @property
     def label(self) -> str:
         """The name of the memoized function or the cache, for messages."""
-        return self.name.split("|")[1] if "|" in self.name else self.name
+        return split_region(self.name)[1] or self.name
 
     def encode_value(  # noqa: PLR0917 - the hot path
         self,

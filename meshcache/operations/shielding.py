@@ -28,7 +28,7 @@ from typing import Any, Final, TypeVar
 
 from meshcache.clock import monotonic
 from meshcache.errors import MeshCacheError
-from meshcache.hashing import key_hash
+from meshcache.hashing import key_hash, split_region
 from meshcache.logs import Logger
 from meshcache.operations.outages import get_outage_timeout
 from meshcache.operations.region import Region
@@ -185,4 +185,4 @@ def _await_writes(writes: list[DetachedWrite], timeout: float) -> Steps[None]:
 
 
 def _get_cache(region: Region) -> str:
-    return region.name.partition("|")[0]
+    return split_region(region.name)[0]

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from meshcache.counters import Counters, counter, gauge
+from meshcache.hashing import split_region
 from meshcache.host.counters import NAME_BYTES
 from meshcache.model import Member, NodeId
 
@@ -62,7 +63,7 @@ class CacheFigures(Counters):
 def shorten_name(region: str) -> str:
     """Return `cache` or `cache|function`: no version, and cut as the store cuts it."""
     cut = region.encode()[:NAME_BYTES].decode(errors="ignore").rstrip("\ufffd")
-    return "|".join(filter(None, cut.split("|")[:2]))
+    return "|".join(filter(None, split_region(cut)[:2]))
 
 
 def merge_counts(parts: Iterable[Counts]) -> Counts:

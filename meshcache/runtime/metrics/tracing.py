@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, Protocol
 
+from meshcache.hashing import split_region
+
 MAX_HEADERS: Final = 16_384
 """The maximum bytes of trace headers per call: twice the W3C baggage limit."""
 
@@ -64,8 +66,8 @@ def tracer() -> Tracer | None:
 
 def title(region: str) -> str:
     """Return a region's display name: its cache or its memoized function."""
-    cache, _, function = region.partition("|")
-    return function.partition("|")[0] or cache
+    cache, function, _ = split_region(region)
+    return function or cache
 
 
 def pack(headers: Mapping[str, str], args: bytes) -> bytes:
