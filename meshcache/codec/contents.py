@@ -132,7 +132,7 @@ def find_attribute_reader(cls: type[Any]) -> StateReader | None:
     bases = (f"{c.__module__.partition('.')[0]}:{c.__name__}" for c in cls.__mro__)
     names = " ".join(_KNOWN_ATTRIBUTES.get(base, "") for base in bases).split()
     if cls.__module__.startswith(("pandas", "polars")):
-        names += "_cache", *getattr(cls, "_accessors", ())
+        names.append("_cache")
         names += (  # pandas 2 keeps an accessor such as `plot` in the instance.
             name
             for base in cls.__mro__
@@ -145,9 +145,11 @@ def find_attribute_reader(cls: type[Any]) -> StateReader | None:
 
     def read_attributes(value: Any) -> dict[str, Any]:
         state = getattr(value, "__dict__", {})
-        found = {name: state[name] for name in sorted(state.keys() - known)}
+        further = sorted(state.keys() - known)
+        found = {name: state[name] for name in further if name not in accessors}
         return found | _read_array_attributes(value) if is_numpy else found
 
+    accessors = getattr(cls, "_accessors", ())  # Later registrations extend this set.
     is_numpy = hasattr(cls, "__array_finalize__")
     return read_attributes
 
@@ -156,6 +158,12 @@ def _make_extra_reader(cls: Any, fields: frozenset[str]) -> StateReader | None:
     if (read_state := find_state_reader(cls)) is None:
         return None
     has_slots = not list_slots(cls) <= fields
+    fields = fields.union(  # Django and Werkzeug have their own decorators.
+        name
+        for base in cls.__mro__
+        for name, member in vars(base).items()
+        if type(member).__name__ == "cached_property"
+    )
 
     def read_extra(value: Any) -> dict[str, Any]:
         if not has_slots and fields.issuperset(getattr(value, "__dict__", ())):

@@ -48,6 +48,7 @@ from datetime import tzinfo
 from enum import Enum
 from functools import lru_cache, partial
 from marshal import dumps
+from os import urandom
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, final
 from uuid import UUID, SafeUUID
@@ -88,6 +89,7 @@ from meshcache.codec.scalars import SCALARS, Scalar, find_standard_class
 from meshcache.codec.types import find_converter, find_converter_by_name, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
+from meshcache.interrupts import is_interrupt
 from meshcache.redaction import redact_key
 
 if TYPE_CHECKING:
@@ -114,10 +116,16 @@ _PLAIN_MARSHAL: Final = 2
 
 
 class Detailed(NamedTuple):
-    """An argument's encoding, and the digest of the details that this leaves out."""
+    """An argument's encoding, and the digest of the details that this leaves out.
+
+    Attributes:
+        refusal: why a detail cannot be read, and the remedy. The digest is then random,
+            so the key finds no result, but can still invalidate those of the argument.
+    """
 
     encoded: bytes
     details: bytes
+    refusal: str = ""
 
 
 @final
@@ -129,6 +137,9 @@ class _Details(list[object]):
 
     reading: Reading
     are_needed = False
+    refusal = ""
+    is_attribute = False
+    """Set within `_add_attributes`, whose outermost call handles any failure."""
     is_in_digest = False
     """Set within an array, whose digest hides the forms of its items from `forms`."""
 
@@ -187,6 +198,8 @@ def encode_argument(
         raise KeyRefused(unsupported.explain(name)) from None
     if len(data) > MAX_KEY_BYTES:
         data = _shorten_text(data, details)
+    if details.refusal:
+        return Detailed(data, urandom(32), details.refusal)
     if details.are_needed:
         return Detailed(data, compute_digest([dumps(details[:], _PLAIN_MARSHAL)]))
     return data
@@ -200,18 +213,25 @@ def encode_in_call(value: object, reading: Reading | None) -> bytes | Detailed:
 def encode_token(token: object, reading: Reading) -> object:
     """Encode the result of a `__cache_key__`; None if it is refused, and so ignored."""
     try:
-        return encode_in_call(token, reading)
+        encoding = encode_in_call(token, reading)
     except KeyRefused:
         return None
+    return None if get_refusal(encoding) else encoding
 
 
 def has_same_objects(reading: Reading) -> bool:
     """Return whether no `__cache_key__` of a call names another object by now."""
     for value, before in reading.list_changed():
         with suppress(Exception):  # A row has no key once its session has closed.
-            if encode_argument(Reading().read_token(value)) != before:
+            now = encode_token(Reading().read_token(value), Reading())
+            if now is not None and now != before:
                 return False
     return True
+
+
+def get_refusal(encoding: object) -> str:
+    """Return why no result may be stored under an encoding; nothing for most."""
+    return encoding.refusal if type(encoding) is Detailed else ""
 
 
 def strip_details(encoding: bytes | Detailed) -> bytes:
@@ -630,16 +650,25 @@ def _encode_dataclass(
 
 
 def _add_attributes(details: _Details, value: Any, depth: int) -> None:
-    """Add or refuse whatever *value* has beyond its fields or its data."""
+    """Add whatever *value* has beyond its fields or its data, or else a refusal."""
+    if details.refusal:
+        return
     cls: Any = type(value)
-    if (read := find_attribute_reader(cls)) is None:
-        raise _UnsupportedKey(*_explain_type(cls))
-    for name, item in read(value).items():
-        own = _Details()
-        own.reading = details.reading
-        element = _encode_elements(b"", (item,), depth, own, f".{name}".format)
-        details.append((name, digest_key(split_elements(element)[0]), own[:]))
-        details.are_needed = True
+    name = None
+    try:
+        if (read := find_attribute_reader(cls)) is None:
+            raise _UnsupportedKey(*_explain_type(cls))  # noqa: TRY301
+        for name, item in read(value).items():
+            own = _Details()
+            own.reading, own.is_attribute = details.reading, True
+            element = _encode_elements(b"", (item,), depth, own, _no_step)
+            details.append((name, digest_key(split_elements(element)[0]), own[:]))
+            details.are_needed = True
+    except Exception as error:  # The `__cache_key__` of an unsaved row may raise too.
+        # Going on within a cycle of attributes would take exponential time.
+        if details.is_attribute or is_interrupt(error):
+            raise
+        details.refusal = _explain_attribute(cls, name)
 
 
 def _read(read: Callable[[Any], object], value: object) -> Any:
@@ -697,6 +726,20 @@ class _UnsupportedKey(Exception):
             f"{where} {self.why}.{remedy} With memoize, you can also exclude "
             "the argument with ignore= or compute the key with key=."
         )
+
+
+def _explain_attribute(cls: type[Any], name: str | None) -> str:
+    """Return the refusal for an attribute, or for state that has no *name*."""
+    what = f"the attribute {name!r}" if name else "the state"
+    if is_library_class(cls):
+        remedy = "pass a copy without it"
+    else:
+        remedy = "define __cache_key__(self) on the class"
+        remedy = f"make it a cached_property, {remedy}" if name else remedy
+    return (
+        f"{what} of a {format_class(cls)} has no stable encoding; {remedy}, or "
+        "compute the key from other data with key="
+    )
 
 
 def _explain_mutable(cls: type[Any]) -> tuple[str, str]:

@@ -41,6 +41,7 @@ from meshcache.codec.keys import (
     encode_if_compiled,
     encode_in_call,
     encode_token,
+    get_refusal,
     has_same_objects,
     join_elements,
     strip_details,
@@ -51,8 +52,8 @@ from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import POSITIONAL, RECEIVER_NAMES, Bound, signature_of
 from meshcache.memoized.calls import (
     Snapshot,
+    abbreviate,
     build_key,
-    encode_briefly,
     has_object_arguments,
     is_mutable,
     list_dict_orders,
@@ -164,10 +165,12 @@ class _Call:
         is_spelled = defaults and not function._identity_has_defaults
         reading = Reading()
         self._reading: Reading | None = reading
-        self._spelling = (encode_briefly(defaults, reading),) if is_spelled else ()
+        spelled = encode_in_call(defaults, reading) if is_spelled else None
+        self._spelling = () if spelled is None else (abbreviate(spelled),)
         self._encoded = (
             _encode_in_order(self._further, reading) if self._further else None
         )
+        self._refusal = get_refusal(self._encoded) or get_refusal(spelled)
         self._is_short = not (self._further or is_spelled) and _are_short(keys)
         self._has_objects = not self._is_short and has_object_arguments(
             [*keys, *self._further.values()]
@@ -191,6 +194,11 @@ class _Call:
             self._located = self._locate_all(keys)
             if self._reading is not None:
                 self._reading.close(encode_token)
+        if self._refusal:
+            if runtime is not None:
+                region.record_unstored(self._refusal)
+            # Equal keys would have different random details, which a batch rejects.
+            runtime, self._keys = None, [*self._located]
         if self._further and runtime is not None:
             self._function._misses.add(region, self._further, self._further.values())
         return runtime, load_many(region, runtime, self._make_batch(runtime))
@@ -227,9 +235,11 @@ class _Call:
 
     def _encode(self, key: object) -> bytes | Detailed:
         own = encode_in_call(key, self._reading)
+        if type(own) is Detailed and own.refusal:
+            self._refusal = own.refusal
         if self._encoded is None:
             return own
-        encoded, details = (own, b"") if isinstance(own, bytes) else own
+        encoded, details = (own, b"") if isinstance(own, bytes) else own[:2]
         # As if from the `__cache_key__` of a class without a name, which no key has.
         encoded = b"K" + join_elements((b"s", encoded, self._encoded.encoded))
         return Detailed(encoded, join_elements((details, self._encoded.details)))

@@ -40,6 +40,7 @@ from meshcache.codec.keys import (
     encode_argument,
     encode_in_call,
     encode_key,
+    get_refusal,
     has_key_method,
     has_same_objects,
     strip_details,
@@ -249,7 +250,9 @@ class CallKeys:
             if name and binder.is_in_place(place, cls, len(args)):
                 continue
             with suppress(KeyRefused):
-                yield encode_briefly(argument, reading)
+                if get_refusal(encoding := encode_in_call(argument, reading)):
+                    encoding = strip_details(encoding)  # It is probably ignored.
+                yield abbreviate(encoding)
                 if name:
                     self._warn_of_counted_argument(name, args, kwargs)
 
@@ -309,16 +312,15 @@ def _spell_dicts(value: object, canonical: object, reading: Reading) -> Spelling
 
 def build_key(prefix: bytes, encoding: bytes | Detailed, spelling: Spelling) -> bytes:
     """Return the whole key of a call, however long, given its region's prefix."""
-    encoded, details = (encoding, b"") if isinstance(encoding, bytes) else encoding
+    encoded, details = (encoding, b"") if isinstance(encoding, bytes) else encoding[:2]
     if spelling or details:
         variant = xxh3_64_digest(prefix + ascii(spelling).encode() + details)
         prefix = VARIANT + variant + strip_variant(prefix)
     return prefix + encoded
 
 
-def encode_briefly(argument: object, reading: Reading) -> bytes:
-    """Return bytes of a bounded size that identify an argument."""
-    encoding = encode_in_call(argument, reading)
+def abbreviate(encoding: bytes | Detailed) -> bytes:
+    """Return bytes of a bounded size that identify an encoded argument."""
     if isinstance(encoding, Detailed):
         return digest_key(encoding.encoded) + encoding.details
     return encoding if len(encoding) <= MIN_CALL_KEY else digest_key(encoding)

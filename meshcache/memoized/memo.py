@@ -15,6 +15,7 @@ from meshcache.codec.keys import (
     decode_key,
     encode_key,
     encode_token,
+    get_refusal,
     has_same_objects,
 )
 from meshcache.codec.readings import Reading
@@ -236,6 +237,9 @@ class Memo:
         return await arun(runtime, self._load(runtime, call))
 
     def _load(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
+        if runtime is not None and (refusal := get_refusal(call.canonical)):
+            self.region.record_unstored(refusal)
+            runtime = None
         steps = load(self.region, runtime, self._build_request(runtime, call))
         if runtime is not None and self._settings.key is None:
             self._misses.add(self.region, self.binder.kept, call.bound)
@@ -440,6 +444,10 @@ class Memo:
     def store(self, value: Any, runtime: Runtime | None, call: Call) -> Steps[None]:
         """Store *value* as the result of *call*, overriding a load in progress."""
         region = self.region
+        if refusal := get_refusal(call.canonical):
+            region.record_unstored(refusal)
+            yield from self.delete(runtime, call)
+            return
         full = region.shorten_key(whole := self.build_key(runtime, call))
         stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
         region.check_size(runtime, full, stored)
@@ -450,11 +458,14 @@ class Memo:
 
     def refresh(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         """Run the function now, and store and return its result."""
+        if get_refusal(call.canonical):
+            yield from self.delete(runtime, call)
+            return (yield from self._load(runtime, call))
         request = self._build_request(runtime, call)
         steps = refresh(self.region, runtime, request)
         whole = self.build_key(runtime, call)
         steps = self.aliases.delete_around_load(runtime, whole, steps)
-        return self._register_before(runtime, call, steps)
+        return (yield from self._register_before(runtime, call, steps))
 
     def key_for(self, /, *args: Any, **kwargs: Any) -> bytes:
         """Return the key of this call in the cluster."""

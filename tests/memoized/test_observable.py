@@ -261,8 +261,7 @@ def test_a_frozen_dataclass_may_have_locks_loggers_and_its_own_caches(cache, mak
     assert key_for(Frozen()) == key_for(value)
 
     vars(value).update(cached=lru_cache(Frozen(2).__repr__))
-    with pytest.raises(KeyRefused, match=r"\.cached"):
-        key_for(value)
+    assert key_for(Frozen()) != key_for(value)
 
 
 def test_groups_with_equal_rows_have_their_own_results(cache):
@@ -343,7 +342,31 @@ def test_nobody_is_told_to_change_the_class_of_a_library(cache, value):
     assert "__cache_key__" not in str(refusal.value)
 
 
-@pytest.mark.parametrize("cls", [Mutable, Frozen, Model])
+@pytest.mark.parametrize("framework", ["django.utils.functional", "werkzeug.utils"])
+def test_the_cached_property_of_a_framework_is_no_part_of_a_key(cache, framework):
+    @pytest.importorskip(framework).cached_property
+    def client(_):
+        return threading.Event()
+
+    cls = dataclasses.make_dataclass("A", [], namespace={"client": client}, frozen=True)
+    cached, agent = memoize(cache, lambda agent: agent.client.is_set()), cls()
+
+    assert [False, False] == [cached(agent), cached(agent)]
+    assert 1 == cached.cache_info().misses
+
+
+def test_an_accessor_that_is_registered_late_is_no_part_of_a_key(cache, monkeypatch):
+    key_for, frame = memoize(cache, lambda value: 1).key_for, pd.DataFrame({"a": [1]})
+    before = key_for(frame)
+    monkeypatch.setattr(pd.DataFrame, "late", None, raising=False)
+    del pd.DataFrame.late
+    pd.api.extensions.register_dataframe_accessor("late")(lambda _: threading.Event())
+
+    assert not frame.late.is_set()  # pandas 2 keeps it in the instance.
+    assert before == key_for(frame)
+
+
+@pytest.mark.parametrize("cls", [Mutable, Model])
 def test_a_client_that_self_has_created_is_named(cache, cls):
     def ask(self):
         vars(self)["_client"] = threading.Event()
