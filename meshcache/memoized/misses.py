@@ -2,7 +2,7 @@
 
 Distinct ids and texts are what any cold cache gets. So only the values that a caller
 need not have chosen are compared: those of default factories, private attributes, and
-ints with a default, which may be counters.
+fields that the constructor does not take.
 """
 
 from __future__ import annotations
@@ -79,11 +79,11 @@ def _list_parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, object
         for name, item in (state | (state.get("__pydantic_private__") or {})).items():
             if type(item) not in NATIVE_TYPES - CONTAINER_TYPES:
                 yield from _list_parts(f"{path}.{name}", item, depth + 1)
-            elif _may_be_generated(value, name, item):
+            elif _may_be_generated(value, name):
                 yield f"{path}.{name}", item
 
 
-def _may_be_generated(record: Any, name: str, value: object) -> bool:
+def _may_be_generated(record: Any, name: str) -> bool:
     cls = type(record)
     fields = (
         getattr(cls, "__pydantic_fields__", None)
@@ -96,8 +96,6 @@ def _may_be_generated(record: Any, name: str, value: object) -> bool:
     factory = getattr(
         fields[name], "default_factory", getattr(default, "factory", None)
     )
-    is_derived = getattr(fields[name], "init", None) is False
     if callable(factory):  # Only pydantic records whether the caller has passed it.
         return name not in getattr(record, "__pydantic_fields_set__", ())
-    is_id = name.rpartition("_")[2] == "id"
-    return is_derived or (type(default) is type(value) is int and not is_id)
+    return getattr(fields[name], "init", None) is False

@@ -17,8 +17,12 @@ cache = test_contents.cache
 class Request:
     text: str = "tea"
     id: object = field(default_factory=uuid4)
-    calls: int = 0
-    user_id: int = 0
+    offset: int = 0
+    calls: int = field(default=0, init=False)
+
+    def count(self, calls):
+        self.calls = calls
+        return self
 
 
 @pytest.mark.parametrize("decorate", [memoize, memoize_many])
@@ -27,7 +31,7 @@ class Request:
     [
         (lambda _: Request(), "value.id"),
         (lambda n: [Request(id=0), Request(id=n)], "value[-1].id"),
-        (lambda n: Request(id=0, calls=n), "value.calls"),
+        (lambda n: Request(id=0).count(n), "value.calls"),
     ],
 )
 def test_the_part_that_always_differs_is_named(cache, caplog, decorate, make, path):
@@ -47,7 +51,7 @@ def test_the_part_that_always_differs_is_named(cache, caplog, decorate, make, pa
         lambda n: (Shop(f"{n}"), Request(f"{n}", id=0)),
         lambda n: (f"{n}", [1.5]),
         lambda n: (Request(id=n // 2), 1),
-        lambda n: (Request(id=0, user_id=n), 1),
+        lambda n: (Request(id=0, offset=20 * n), 1),
     ],
 )
 def test_a_cold_cache_and_a_function_with_hits_say_nothing(cache, caplog, make):
