@@ -2,7 +2,9 @@
 
 The function runs in steps, between which it is suspended. A change between two steps is
 another task's. The tasks that it starts, as `wait_for` and `gather` do, count as the
-function itself, so their steps are watched too.
+function itself, so their steps are watched too. That takes a task factory during each
+step. If the application has set its own, all tasks count as others, because libraries
+such as anyio inspect the factory to learn whether tasks start eagerly.
 """
 
 from __future__ import annotations
@@ -38,6 +40,11 @@ def _take_snapshot(arguments: list[object]) -> bytes | list[object]:
 
 def _count_items(snapshot: bytes | list[object]) -> int:
     return 1 + len(snapshot) // (BYTES_PER_ITEM if type(snapshot) is bytes else 1)
+
+
+@final
+class _WatchingFactory(partial[Any]):
+    """The task factory of one step, which that of a nested call may wrap."""
 
 
 @final
@@ -84,9 +91,10 @@ class SuspensionWatch:
         self._compare()
         loop = require_asyncio()
         factory = loop.get_task_factory()
-        own = partial(self._start_task, factory)
+        own = _WatchingFactory(self._start_task, factory)
         try:
-            loop.set_task_factory(own)
+            if factory is None or type(factory) is _WatchingFactory:
+                loop.set_task_factory(own)
             return resume(sent)
         finally:
             if loop.get_task_factory() is own:
@@ -106,7 +114,7 @@ class SuspensionWatch:
     def _start_task(
         self, factory: Any, loop: AbstractEventLoop, child: Any, **options: Any
     ) -> Any:
-        """Do what the loop's own task *factory* does, with *child* under this watch."""
+        """Start *child* under this watch, and under that of an outer *factory*."""
         from asyncio import Task  # noqa: PLC0415 - only tasks need it
 
         async def watched() -> Any:

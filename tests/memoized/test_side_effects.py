@@ -374,26 +374,49 @@ def test_a_watch_that_has_used_its_budget_takes_any_change_for_anothers(
     assert 2 == cached.cache_info().misses
 
 
-def test_watched_tasks_come_from_the_loops_own_factory(cache):
-    def make_task(loop, coroutine, **options):
-        made.append(coroutine.__qualname__)
-        return asyncio.Task(coroutine, loop=loop, **options)
-
+def test_a_watched_task_keeps_its_name_and_can_be_cancelled_at_once(cache):
     async def start(messages):
         (task := asyncio.create_task(stream(messages))).cancel()
+        name = task.get_coro().__qualname__
         await asyncio.wait([task])
+        return name
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert "stream" == asyncio.run(memoize(cache, start)([]))
+        gc.collect(1)
+    assert [] == [*map(str, caught)]
+
+
+def test_the_task_factory_of_the_application_stays_in_place(cache):
+    def make_task(loop, coroutine, **options):
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    async def has_own_factory(messages):
+        await asyncio.gather(asyncio.sleep(0))
+        messages.sort()
+        return asyncio.get_running_loop().get_task_factory() is make_task
 
     async def main():
         asyncio.get_running_loop().set_task_factory(make_task)
-        await memoize(cache, start)([])
-        return asyncio.get_running_loop().get_task_factory()
+        return await cached([2, 1]), await cached.apeek([2, 1])
 
-    made = []
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        assert make_task is asyncio.run(main())
-        gc.collect(1)
-    assert ("stream", []) == (made[0], [*map(str, caught)])
+    cached = memoize(cache, has_own_factory)
+    assert (True, True) == asyncio.run(main())
+
+
+def test_the_tasks_of_a_nested_call_count_for_both_functions(cache):
+    async def chat(messages):
+        await asyncio.gather(stream(messages))
+
+    async def answer(messages):
+        await inner(messages)
+
+    inner = memoize(cache, chat)
+    outer = cache.memoize(name="outer", identity="code")(answer)
+    asyncio.run(outer([{"content": ""}]))
+
+    assert [None, None] == [each.peek([{"content": ""}]) for each in (inner, outer)]
 
 
 @pytest.mark.parametrize("decorate", [memoize, memoize_many])
