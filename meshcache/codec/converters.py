@@ -128,7 +128,7 @@ def list_dataclass_fields(cls: type[Any]) -> tuple[str, ...] | None:
 def list_record_fields(cls: type[Any]) -> tuple[str, ...] | None:
     """Return the fields of a dataclass, an attrs class or a pydantic model."""
     if _is_model(cls):
-        return tuple(getattr(cls, "__pydantic_fields__", ()))  # BaseModel has none.
+        return tuple(get_model_fields(cls))
     if "__attrs_attrs__" in cls.__dict__:
         return tuple(field.name for field in cls.__attrs_attrs__)
     return list_dataclass_fields(cls)
@@ -323,6 +323,14 @@ def _is_model(cls: type[Any]) -> bool:
     return base in cls.__mro__ and hasattr(base, "__pydantic_fields_set__")
 
 
+def get_model_fields(cls: type[Any]) -> dict[str, Any]:
+    """Return the fields of a model or dataclass of pydantic; `{}` for other classes."""
+    fields: dict[str, Any] | None = getattr(cls, "__pydantic_fields__", None)
+    if fields is None and _is_model(cls):  # Before pydantic 2.10.
+        fields = getattr(cls, "model_fields", None)
+    return fields or {}
+
+
 def is_frozen_model(cls: type[Any]) -> bool:
     """Return whether *cls* is a pydantic model that is configured as frozen."""
     return _is_model(cls) and bool(cls.model_config.get("frozen"))
@@ -332,7 +340,7 @@ def _make_model_converter(
     cls: type[Any], name: str, fields: frozenset[str], *, as_key: bool
 ) -> Converter:
     """Return the converter for a model: the state that pydantic pickles."""
-    order, slots = tuple(cls.__pydantic_fields__), list_slots(cls) - {*_MODEL_STATE}
+    order, slots = tuple(get_model_fields(cls)), list_slots(cls) - {*_MODEL_STATE}
     allowed = fields.union(list_cached_properties(cls))
     base = sys.modules["pydantic"].BaseModel
     is_root = cls.__pydantic_root_model__  # It has no slots for the last two.

@@ -66,6 +66,7 @@ from meshcache.codec.converters import (
     Converter,
     Kind,
     enum_token,
+    get_model_fields,
     is_frozen_model,
     is_named_tuple,
     is_python_class,
@@ -750,7 +751,7 @@ def _explain_mutable(cls: type[Any]) -> tuple[str, str]:
     if list_dataclass_fields(cls) is not None:
         remedy = "Make it @dataclass(frozen=True) or define __cache_key__(self) on it."
         return why + "a mutable dataclass", remedy
-    if hasattr(cls, "__pydantic_fields__"):
+    if get_model_fields(cls):
         remedy = "Configure it with frozen=True or define __cache_key__(self) on it."
         return why + "a mutable pydantic model", remedy
     return _explain_type(cls)

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any, Final, final
 
 from meshcache.codec.contents import find_state_reader
+from meshcache.codec.converters import get_model_fields
 from meshcache.codec.keys import encode_key
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 from meshcache.errors import MeshCacheError
@@ -86,7 +87,7 @@ def _list_parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, object
 def _may_be_generated(record: Any, name: str) -> bool:
     cls = type(record)
     fields = (
-        getattr(cls, "__pydantic_fields__", None)
+        get_model_fields(cls)
         or getattr(cls, "__dataclass_fields__", None)
         or {field.name: field for field in getattr(cls, "__attrs_attrs__", ())}
     )

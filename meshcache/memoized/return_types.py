@@ -42,6 +42,7 @@ from meshcache.codec.classes import (
 )
 from meshcache.codec.converters import (
     Converter,
+    get_model_fields,
     list_cached_properties,
     list_record_fields,
     make_record_converter,
@@ -273,8 +274,7 @@ def _search_modules(text: str) -> Iterable[object]:
 
 def _read_field_hints(cls: type[Any]) -> Iterable[object]:
     """Return the field annotations of *cls*."""
-    models = getattr(cls, "__pydantic_fields__", None)
-    if models is not None:
+    if models := get_model_fields(cls):
         return [*(f.annotation for f in models.values()), *list_related_classes(cls)]
     if (
         list_record_fields(cls) is None

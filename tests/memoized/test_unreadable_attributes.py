@@ -50,7 +50,7 @@ async def ask_later(shop):
 
 
 def pass_on(function):
-    return wraps(function)(lambda *args: function(*args))
+    return wraps(function)(lambda shop: function(shop=shop))
 
 
 def call_async(cache):
