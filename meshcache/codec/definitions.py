@@ -8,9 +8,9 @@ request, or in another process, is the same argument. There are two digests:
   covers it, so if a part cannot be read, the digest is random, and the class shares
   results with no other.
 - `read_definition` is for any class. It covers the data that went into it, and runs no
-  code of the application's but annotations that Python has deferred. It leaves the code
-  in the project's files to the release, and with it the objects that it cannot read,
-  such as a lock or a query.
+  code of the application's but annotations that are quoted or deferred. It leaves the
+  code in the project's files to the release, and with it the objects that it cannot
+  read, such as a lock or a query.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import gc
 import os
 import re
 import sys
+from array import array
 from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
@@ -35,7 +36,15 @@ from types import (
     MappingProxyType,
     ModuleType,
 )
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, TypeVarTuple, final
+from typing import (
+    Any,
+    Final,
+    ForwardRef,
+    ParamSpec,
+    TypeVar,
+    TypeVarTuple,
+    final,
+)
 
 from meshcache.codec.classes import (
     find_class,
@@ -44,12 +53,17 @@ from meshcache.codec.classes import (
     is_resolvable,
 )
 from meshcache.codec.contents import compute_digest
-from meshcache.codec.converters import is_python_class, list_record_fields
+from meshcache.codec.converters import (
+    is_python_class,
+    list_record_fields,
+)
 from meshcache.interrupts import is_interrupt
 
 MAX_NAMES: Final = 4096
 MAX_PARTS: Final = 100_000
 """The most objects in one definition. A closure can lead to any amount of data."""
+MAX_COPIED: Final = 65_536
+"""Text and arrays of more items count by their digest, which is read in place."""
 
 _LITERALS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _DERIVED: Final = frozenset(
@@ -78,7 +92,7 @@ _ATTRIBUTES: Final[dict[type[Any], tuple[str, ...]]] = {
 }
 """The state of the objects that cannot be pickled."""
 if sys.version_info >= (3, 14):
-    from annotationlib import Format, ForwardRef, get_annotations
+    from annotationlib import Format, get_annotations
 
     _ATTRIBUTES[ForwardRef] = "__forward_arg__", "__extra_names__"
 
@@ -92,42 +106,45 @@ _ASSIGNMENT: Final = re.compile(r"^(\w+)(?::[^=\n]*)? *= ", re.MULTILINE)
 _NO_TYPE: Final = getattr(dataclasses, "_ANY_MARKER", object())
 """What `make_dataclass` keeps for a field without a type, since Python 3.14."""
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+>")
+_DOTTED_NAME: Final = re.compile(r"[^\W\d][\w.]*")
 
 _first_classes: Final[dict[str, type[Any]]] = {}
 """The first class that each name has led to. A loop or a notebook can rebind it."""
 
 
-class Definition(NamedTuple):
-    """The digest of the data in a class.
+@lru_cache(maxsize=1024)
+def is_written(cls: Any) -> bool:
+    """Return whether a class and its schemas come from `class` statements in files.
 
-    Attributes:
-        is_written: whether it and the schemas in it come from `class` statements in
-            files. A class from a call or a notebook may differ under one release.
+    A class from a call or a notebook may differ under one release.
     """
-
-    digest: bytes
-    is_written: bool
+    reader = _DataReader(cls, is_survey=True)
+    try:
+        reader.describe(cls)
+    except Exception as error:  # It is too large or too deep.
+        if is_interrupt(error):
+            raise
+    return reader.is_written
 
 
 @lru_cache(maxsize=1024)
-def read_definition(cls: Any) -> Definition:
-    """Return the definition of a class, as it is at its first use."""
-    reader = _DataReader(cls)
+def read_definition(cls: Any) -> bytes:
+    """Return the digest of the data in a class, as it is at its first use."""
     try:
-        text = _ADDRESS.sub(">", ascii(reader.describe(cls)))
+        text = _ADDRESS.sub(">", ascii(_DataReader(cls).describe(cls)))
     except Exception as error:  # It is too large or too deep.
         if is_interrupt(error):
             raise
         text = os.urandom(32).hex()
-    return Definition(compute_digest([text.encode()]), reader.is_written)
+    return compute_digest([text.encode()])
 
 
 def digest_alias(alias: object) -> bytes:
     """Return the digest of a type such as `Box[int]`."""
     try:
-        return read_definition(alias).digest
+        return read_definition(alias)
     except TypeError:  # An `Annotated` type may have parts without a hash.
-        return read_definition.__wrapped__(alias).digest
+        return read_definition.__wrapped__(alias)
 
 
 @lru_cache(maxsize=256)
@@ -171,10 +188,11 @@ def _digest_class(cls: type[Any]) -> bytes:
 
 
 class _Reader:
-    """Converts one class to nested literals."""
+    """Converts one class to nested literals. A survey only visits its classes."""
 
-    def __init__(self, cls: type[Any]) -> None:
+    def __init__(self, cls: type[Any], *, is_survey: bool = False) -> None:
         self._cls = cls
+        self._is_survey = is_survey
         self._path: list[int] = []
         self._parts = 0
         self._aliases: dict[Any, int] = {}
@@ -184,6 +202,8 @@ class _Reader:
         self._parts += 1
         if self._parts > MAX_PARTS:
             raise ValueError("the definition cannot be compared")
+        if _is_bulk(value):
+            return self._is_survey or self._describe_bulk(value)
         if type(value) in _LITERALS:
             return value
         if id(value) in self._path:
@@ -194,6 +214,11 @@ class _Reader:
         if type(value) in {set, frozenset}:
             parts.sort(key=ascii)
         return type(value).__name__, parts
+
+    def _describe_bulk(self, value: Any) -> object:
+        layout = [getattr(value, name, 0) for name in ("typecode", "dtype", "shape")]
+        digest = compute_digest(_iterate_chunks(value))
+        return self.describe([type(value), *layout, digest])
 
     def _list_parts(self, value: Any) -> list[Any]:
         cls = type(value)
@@ -241,13 +266,15 @@ class _Reader:
 class _DataReader(_Reader):
     """Leaves out of a definition what the release covers; see `read_definition`."""
 
-    def __init__(self, cls: Any) -> None:
-        super().__init__(cls)
+    def __init__(self, cls: Any, *, is_survey: bool = False) -> None:
+        super().__init__(cls, is_survey=is_survey)
         self.is_written = True
         self._classes: set[type[Any]] = set()
 
     def _list_parts(self, value: Any) -> list[Any]:
         cls = type(value)
+        if self._is_survey and not self.is_written:
+            return []
         if issubclass(cls, type):
             return self._list_class_parts(value)
         if cls is FunctionType and _is_in_file(value):
@@ -288,6 +315,26 @@ class _DataReader(_Reader):
         if is_schema(cls) or not _has_statement(cls):
             own |= _read_deferred_annotations(cls)
         return [name, type(cls), cls.__bases__, own]
+
+
+def _is_bulk(value: Any) -> bool:
+    """Return whether *value* is long text, or a large array without objects."""
+    if (cls := type(value)) in {str, bytes, bytearray, array}:
+        return len(value) > MAX_COPIED
+    base: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
+    # A subclass that pickles itself, as a masked array does, has further state.
+    is_array = issubclass(cls, base) and cls.__reduce__ is base.__reduce__
+    return is_array and value.size > MAX_COPIED and not value.dtype.hasobject
+
+
+def _iterate_chunks(value: Any) -> Iterator[bytes]:
+    if hasattr(value, "dtype"):
+        flags, nditer = ["buffered", "external_loop"], sys.modules["numpy"].nditer
+        yield from (each.tobytes() for each in nditer(value, flags, order="C"))
+        return
+    for start in range(0, len(value), MAX_COPIED):
+        chunk = value[start : start + MAX_COPIED]
+        yield chunk.encode("utf-8", "surrogatepass") if type(chunk) is str else chunk
 
 
 def _read_deferred_annotations(cls: type[Any]) -> dict[str, Any]:

@@ -78,6 +78,7 @@ from meshcache.codec.definitions import (
     digest_alias,
     distinguish_class,
     is_schema,
+    is_written,
     read_definition,
 )
 from meshcache.codec.diagnostics import format_class, format_error, format_value
@@ -513,12 +514,11 @@ def _encode_class(cls: Any, _depth: int, details: _Collected) -> bytes:
     key = b"Y" + name.encode("utf-8", "surrogatepass")
     if details is None or not is_python_class(cls):
         return key
-    digest, is_written = read_definition(cls)
-    if is_written and not is_schema(cls):
+    if (has_statement := is_written(cls)) and not is_schema(cls):
         return key  # Its attributes may be state, and the release covers its code.
-    details.append(digest)
+    details.append(digest := read_definition(cls))
     details.are_needed = True
-    if details.is_in_digest or (is_written and not distinguish_class(cls, name)):
+    if details.is_in_digest or (has_statement and not distinguish_class(cls, name)):
         return key
     # Calls that differ only in details share a lease. With the digest in the key,
     # schemas of one name load side by side, and `forms` leads an invalidation to all.
@@ -683,8 +683,8 @@ def _read(read: Callable[[Any], object], value: object) -> Any:
 def _describe_class(cls: Any, name: str, reads_data: bool) -> bytes:  # noqa: FBT001
     """Return what the key of an instance needs besides the *name* of its class."""
     definition = distinguish_class(cls, name)
-    if reads_data and not (found := read_definition(cls)).is_written:
-        return definition + found.digest
+    if reads_data and not is_written(cls):
+        return definition + read_definition(cls)
     return definition
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import tracemalloc
 import types
 from dataclasses import make_dataclass
 from random import Random
@@ -415,3 +416,29 @@ def test_an_invalidation_reaches_the_other_definitions_of_a_name(cache):
     cached.invalidate("tea", old)
 
     assert [MISSING, "milk"] == [cached.peek(text, new) for text in ("tea", "milk")]
+
+
+BULK = {
+    "text": lambda _, last: "茶" * 2_000_000 + chr(last),
+    "bytes": lambda _, last: bytes(4_000_000) + bytes([last]),
+    "bytearray": lambda _, last: bytearray(4_000_000) + bytes([last]),
+    "array": lambda np, last: np.append(np.zeros(500_000), last),
+    "transposed": lambda np, last: np.append(np.zeros(499_999), last).reshape(2, -1).T,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", BULK)
+def test_large_data_in_a_class_counts_without_being_copied(cache, kind):
+    numpy = pytest.importorskip("numpy")
+    cached = memoize(cache, lambda index: index.last)
+    cached(type("Index", (), {"last": 0}))
+    classes = [type("Index", (), {"data": BULK[kind](numpy, n)}) for n in (1, 2, 1)]
+
+    tracemalloc.start()
+    keys = [*map(cached.key_for, classes)]
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert keys[0] == keys[2] != keys[1]
+    assert peak < 1_000_000

@@ -24,7 +24,7 @@ from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, Final, NamedTuple, final
 
-from meshcache.codec.definitions import read_definition
+from meshcache.codec.definitions import is_written, read_definition
 from meshcache.codec.types import NATIVE_TYPES
 from meshcache.memoized.identity import inspection, source, variables
 from meshcache.memoized.identity.bytecode import (
@@ -225,8 +225,8 @@ class Walk:
         self._record(name, "a class")
         self._add_variables(inspection.find_settings_variables(cls))
         self._add_command_line(name.partition(".")[0], namespace)
-        if not (definition := read_definition(cls)).is_written:
-            self._record(name, definition.digest.hex())
+        if not is_written(cls):
+            self._record(name, read_definition(cls).hex())
         if not inspection.has_file(namespace):
             self._add_value(name, (type(cls), *cls.__bases__))
             for member, value in sorted(vars(cls).items()):
