@@ -37,13 +37,17 @@ from types import (
     ModuleType,
 )
 from typing import (
+    Annotated,
     Any,
     Final,
     ForwardRef,
+    Literal,
     ParamSpec,
     TypeVar,
     TypeVarTuple,
     final,
+    get_args,
+    get_origin,
 )
 
 from meshcache.codec.classes import (
@@ -54,8 +58,10 @@ from meshcache.codec.classes import (
 )
 from meshcache.codec.contents import compute_digest
 from meshcache.codec.converters import (
+    get_model_fields,
     is_python_class,
     list_record_fields,
+    list_slots,
 )
 from meshcache.interrupts import is_interrupt
 
@@ -277,6 +283,8 @@ class _DataReader(_Reader):
             return []
         if issubclass(cls, type):
             return self._list_class_parts(value)
+        if cls is ForwardRef:  # It remembers whether somebody has evaluated it.
+            return [value.__forward_arg__, getattr(value, "__extra_names__", None)]
         if cls is FunctionType and _is_in_file(value):
             return [value.__qualname__, value.__defaults__, value.__kwdefaults__]
         if _is_data(cls):
@@ -314,7 +322,57 @@ class _DataReader(_Reader):
         }
         if is_schema(cls) or not _has_statement(cls):
             own |= _read_deferred_annotations(cls)
+            own |= _resolve_annotations(cls, own)
         return [name, type(cls), cls.__bases__, own]
+
+
+def _resolve_annotations(cls: Any, own: dict[str, Any]) -> dict[str, Any]:
+    """Return what replaces the *own* attributes that depend on quoted annotations.
+
+    Pydantic completes such a model at its first use, which only some workers have had.
+    """
+    found: dict[str, Any] = {n: True for n in own if n == "__pydantic_complete__"}
+    hints, texts = own.get("__annotations__"), list[str]()
+    if type(hints) is dict:
+        resolved = {name: _expand(hint, cls, texts) for name, hint in hints.items()}
+        found |= {"__annotations__": resolved} if texts else {}
+    if texts and (fields := get_model_fields(cls)):
+        name = "__pydantic_fields__" if "__pydantic_fields__" in own else "model_fields"
+        found[name] = {
+            key: [_expand(field.annotation, cls, texts), _read_field_options(field)]
+            for key, field in fields.items()
+        }
+    return found
+
+
+def _read_field_options(field: Any) -> dict[str, Any]:
+    names = {*list_slots(type(field)), *getattr(field, "__dict__", ())} - {"annotation"}
+    return {n: getattr(field, n, None) for n in sorted(names) if n[0] != "_"}
+
+
+def _expand(hint: Any, cls: Any, texts: list[str], path: tuple[str, ...] = ()) -> Any:
+    """Return an annotation as nested lists, with the values of its quoted *texts*."""
+    text = hint.__forward_arg__ if type(hint) is ForwardRef else hint
+    if type(text) is not str:
+        origin, arguments = get_origin(hint), get_args(hint)
+        if origin is None or origin is Literal:
+            return hint
+        count = 1 if origin is Annotated else len(arguments)
+        inner = (_expand(each, cls, texts, path) for each in arguments[:count])
+        return [origin, *inner, *arguments[count:]]
+    if text in path:  # A recursive alias.
+        return text
+    texts.append(text)
+    module = getattr(hint, "__forward_module__", None) or cls.__module__
+    scope = getattr(sys.modules.get(module), "__dict__", {})
+    try:
+        value = eval(text, scope, ChainMap({}, scope, dict(vars(cls))))  # noqa: S307
+    except Exception as error:  # It may name what only a type checker imports.
+        if is_interrupt(error):
+            raise
+        names = _DOTTED_NAME.findall(text)
+        return [text, *(_expand(name, cls, texts, (*path, text)) for name in names)]
+    return _expand(value, cls, texts, (*path, text))
 
 
 def _is_bulk(value: Any) -> bool:

@@ -442,3 +442,49 @@ def test_large_data_in_a_class_counts_without_being_copied(cache, kind):
 
     assert keys[0] == keys[2] != keys[1]
     assert peak < 1_000_000
+
+
+QUOTED = {
+    "dataclass": "@dataclasses.dataclass\nclass Answer:\n    label: {}",
+    "TypedDict": "class Answer(typing_extensions.TypedDict):\n    label: {}",
+    "named tuple": "class Answer(NamedTuple):\n    label: {}",
+    "model": "class Answer(pydantic.BaseModel):\n    label: {} = Field(alias='a')",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", QUOTED)
+@pytest.mark.parametrize(
+    ("head", "hint"),
+    [
+        ("from __future__ import annotations", "Label"),
+        ("from __future__ import annotations", "Label | OnlyForTypeCheckers"),
+        ("", "list['Label']"),
+        ("", "Annotated['Tree', 'no annotation']"),
+    ],
+)
+def test_the_data_behind_a_quoted_annotation_counts(cache, restart, kind, head, hint):
+    later = "\nLabel = Literal[DATA]\nTree = dict[Label, 'Tree']"
+    source = head + IMPORTS + QUOTED[kind].format(hint) + later
+    cached = memoize(cache, lambda schema: sys.modules[schema.__module__].DATA)
+    labels = ["spam", "order", "spam"]
+
+    assert labels == [cached(restart(source, label).Answer) for label in labels]
+    assert 2 == cached.cache_info().misses
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [*QUOTED, "deferred model"])
+def test_a_schema_has_one_key_before_and_after_its_first_use(cache, restart, kind):
+    deferred = "class Answer(pydantic.BaseModel, defer_build=True):\n    label: int"
+    schema = QUOTED.get(kind, deferred).format("typing.Optional['Line']")
+    source = f"import typing{IMPORTS}{schema}\nclass Line(pydantic.BaseModel): n: int"
+    key_for = memoize(cache, lambda schema: 1).key_for
+    unused = key_for(restart(source, ()).Answer)
+
+    module = restart(source, ())
+    module.typing.get_type_hints(module.Answer)
+    module.pydantic.TypeAdapter(module.Answer).json_schema()
+    getattr(module.Answer, "model_rebuild", list)()
+
+    assert unused == key_for(module.Answer)
