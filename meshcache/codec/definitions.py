@@ -66,10 +66,12 @@ from meshcache.codec.converters import (
 from meshcache.interrupts import is_interrupt
 
 MAX_NAMES: Final = 4096
+MAX_KEYED: Final = 256
 MAX_PARTS: Final = 100_000
 """The most objects in one definition. A closure can lead to any amount of data."""
-MAX_COPIED: Final = 65_536
-"""Text and arrays of more items count by their digest, which is read in place."""
+MAX_TEXT: Final = 65_536
+MAX_NUMBERS: Final = 256
+"""Longer text and larger numpy arrays count by a digest, which is read in place."""
 
 _LITERALS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _DERIVED: Final = frozenset(
@@ -117,6 +119,9 @@ _DOTTED_NAME: Final = re.compile(r"[^\W\d][\w.]*")
 _first_classes: Final[dict[str, type[Any]]] = {}
 """The first class that each name has led to. A loop or a notebook can rebind it."""
 
+keyed_classes: Final[dict[str, tuple[bytes, bytes]]] = {}
+"""Both digests of the first class of each name whose definition is in a key."""
+
 
 @lru_cache(maxsize=1024)
 def is_written(cls: Any) -> bool:
@@ -145,10 +150,23 @@ def read_definition(cls: Any) -> bytes:
     return compute_digest([text.encode()])
 
 
+@lru_cache(maxsize=1024)
+def read_for_key(cls: Any) -> bytes:
+    """Do `read_definition`, and note the classes for a comparison between workers."""
+    digest = read_definition(cls)
+    if not isinstance(cls, type):
+        for argument in get_args(cls):
+            digest_alias(argument)
+    elif len(keyed_classes) < MAX_KEYED and _find_file(cls):  # Notebooks may differ.
+        name = get_class_name(cls)
+        keyed_classes.setdefault(name, (distinguish_class(cls, name), digest))
+    return digest
+
+
 def digest_alias(alias: object) -> bytes:
     """Return the digest of a type such as `Box[int]`."""
     try:
-        return read_definition(alias)
+        return read_for_key(alias)
     except TypeError:  # An `Annotated` type may have parts without a hash.
         return read_definition.__wrapped__(alias)
 
@@ -378,11 +396,11 @@ def _expand(hint: Any, cls: Any, texts: list[str], path: tuple[str, ...] = ()) -
 def _is_bulk(value: Any) -> bool:
     """Return whether *value* is long text, or a large array without objects."""
     if (cls := type(value)) in {str, bytes, bytearray, array}:
-        return len(value) > MAX_COPIED
+        return len(value) > MAX_TEXT
     base: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
     # A subclass that pickles itself, as a masked array does, has further state.
     is_array = issubclass(cls, base) and cls.__reduce__ is base.__reduce__
-    return is_array and value.size > MAX_COPIED and not value.dtype.hasobject
+    return is_array and value.size > MAX_NUMBERS and not value.dtype.hasobject
 
 
 def _iterate_chunks(value: Any) -> Iterator[bytes]:
@@ -390,8 +408,8 @@ def _iterate_chunks(value: Any) -> Iterator[bytes]:
         flags, nditer = ["buffered", "external_loop"], sys.modules["numpy"].nditer
         yield from (each.tobytes() for each in nditer(value, flags, order="C"))
         return
-    for start in range(0, len(value), MAX_COPIED):
-        chunk = value[start : start + MAX_COPIED]
+    for start in range(0, len(value), MAX_TEXT):
+        chunk = value[start : start + MAX_TEXT]
         yield chunk.encode("utf-8", "surrogatepass") if type(chunk) is str else chunk
 
 
@@ -461,8 +479,7 @@ def _has_statement(cls: Any) -> bool:
         return module not in {"abc", "enum", "types"} or is_resolvable(cls)
     if "[" in cls.__name__:  # The origin of a generic model is its base.
         return "__pydantic_generic_metadata__" in vars(cls)
-    file = str(getattr(sys.modules.get(module), "__dict__", {}).get("__file__") or "<")
-    if file[0] == "<" or "<locals>" in cls.__qualname__:
+    if not (file := _find_file(cls)) or "<locals>" in cls.__qualname__:
         return False
     if file.endswith(".py"):
         with suppress(OSError):
@@ -473,6 +490,13 @@ def _has_statement(cls: Any) -> bool:
                 is_exported and cls.__name__ not in assigned
             )
     return not is_schema(cls)  # Without a source, this is the likelier answer.
+
+
+def _find_file(cls: type[Any]) -> str:
+    """Return the file of the module of a class; nothing at a prompt."""
+    scope = getattr(sys.modules.get(str(cls.__module__)), "__dict__", {})
+    file = str(scope.get("__file__") or "")
+    return "" if file.startswith("<") else file
 
 
 @lru_cache(maxsize=256)

@@ -79,7 +79,7 @@ from meshcache.codec.definitions import (
     distinguish_class,
     is_schema,
     is_written,
-    read_definition,
+    read_for_key,
 )
 from meshcache.codec.diagnostics import format_class, format_error, format_value
 from meshcache.codec.drivers import find_driver_converter, is_bytea
@@ -516,7 +516,7 @@ def _encode_class(cls: Any, _depth: int, details: _Collected) -> bytes:
         return key
     if (has_statement := is_written(cls)) and not is_schema(cls):
         return key  # Its attributes may be state, and the release covers its code.
-    details.append(digest := read_definition(cls))
+    details.append(digest := read_for_key(cls))
     details.are_needed = True
     if details.is_in_digest or (has_statement and not distinguish_class(cls, name)):
         return key
@@ -684,7 +684,7 @@ def _describe_class(cls: Any, name: str, reads_data: bool) -> bytes:  # noqa: FB
     """Return what the key of an instance needs besides the *name* of its class."""
     definition = distinguish_class(cls, name)
     if reads_data and not is_written(cls):
-        return definition + read_definition(cls)
+        return definition + read_for_key(cls)
     return definition
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import re
 
 import pytest
 
+from meshcache.codec import definitions
 from meshcache.memoized.identity import splits
 
 pytestmark = pytest.mark.slow
@@ -81,3 +83,51 @@ def test_a_worker_that_has_left_is_replaced_in_the_registry(start, caplog, until
 
     start("c")
     assert 1 == len(list_warnings(caplog))
+
+
+SCHEMA = """
+import dataclasses, enum, os, typing
+LABELS = os.getenv("labels".swapcase()).split()
+Label = enum.Enum("Label", LABELS)
+@dataclasses.dataclass
+class Answer:
+    label: typing.Literal[tuple(LABELS)]
+@dataclasses.dataclass
+class Page(typing.Generic[typing.AnyStr]):
+    pass
+def make():
+    return type("Made", (), {"labels": LABELS})
+def vat(argument): return 19
+"""
+
+
+@pytest.mark.parametrize(
+    ("argument", "named"),
+    [
+        ("Answer", "Answer"),
+        ("Label.a", "Label"),
+        ("Page[Answer]()", "Answer"),
+        ("make()", ""),
+    ],
+)
+def test_a_class_that_differs_between_workers_is_named(
+    start, project, make_node, monkeypatch, until, caplog, argument, named
+):
+    def call(labels):
+        monkeypatch.setenv("LABELS", labels)
+        definitions.keyed_classes.clear()
+        definitions._first_classes.clear()
+        node = make_node(directory_interval=0.02, release="1").wait_ready(peers=1)
+        functions.append(node.cache("c").memoize((module := project.load()).vat))
+        functions[-1](eval(argument, vars(module)))
+        monitor = node._monitor._splits
+        until(lambda: monitor._compared_classes == definitions.keyed_classes.keys())
+        until(lambda: monitor._checks and not monitor._is_busy)
+        return list_warnings(caplog)
+
+    functions = []
+    project.write({"billing.py": SCHEMA})
+    assert [] == call("a b") == call("a b")
+
+    found = [re.search(r"class billing:(\w+) or", each)[1] for each in call("b a")]
+    assert named.split() == found

@@ -3,6 +3,7 @@
 The cache itself is the registry. For each function and release, one entry holds the
 fingerprint of a live worker, with a short keyed hash for each name that counts. Every
 other worker compares its own with that entry: once, and again while it keeps loading.
+The definition of each class in a key is compared in the same way, once.
 This runs on a background thread, and only if there is another worker.
 """
 
@@ -17,6 +18,7 @@ from typing import Any, Final, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 from meshcache.clock import monotonic
+from meshcache.codec.definitions import keyed_classes
 from meshcache.lifecycle.attached import Attached
 from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.logs import Logger
@@ -65,13 +67,17 @@ class SplitMonitor:
         self._runtime = runtime
         self._checks: WeakKeyDictionary[Region, _Check] = WeakKeyDictionary()
         self._splits: dict[str, _Split] = {}
+        self._compared_classes: set[str] = set()
         self._is_busy = False
 
     def poll(self, regions: Iterable[Attached]) -> None:
         """Start comparing the functions that are due, without waiting for it."""
         if self._is_busy or not self._list_live_workers() - {self._me}:
             return
-        due = [r for r in regions if isinstance(r, Region) and self._begin_check(r)]
+        own = [region for region in regions if isinstance(region, Region)]
+        due = [partial(self._check, r) for r in own if self._begin_check(r)]
+        if len(keyed_classes) > len(self._compared_classes):
+            due += self._begin_class_checks(own)
         if due:
             self._is_busy = True
             start_thread("identities", partial(self._check_all, due))
@@ -104,15 +110,26 @@ class SplitMonitor:
         self._checks[region] = _Check(now, loads, count)
         return not is_known or (last is not None and last.loads != loads)
 
-    def _check_all(self, regions: list[Region]) -> None:
+    def _begin_class_checks(self, regions: list[Region]) -> list[partial[None]]:
+        found = (
+            region.identity.fingerprints.get(True)
+            for region in regions
+            if isinstance(region.identity, FunctionIdentity)
+        )
+        releases = {each.release or "" for each in found if each and each.parts}
+        names = keyed_classes.copy().keys() - self._compared_classes if releases else ()
+        self._compared_classes.update(names)
+        return [partial(self._check_class, n, each) for n in names for each in releases]
+
+    def _check_all(self, checks: list[partial[None]]) -> None:
         try:
-            for region in regions:
+            for check in checks:
                 if self._runtime.closed:
                     return
                 try:
-                    self._check(region)
-                except Exception:  # noqa: BLE001 - it is only advice, and is repeated
-                    _log.debug("cannot compare %s", region.name, exc_info=True)
+                    check()
+                except Exception:  # noqa: BLE001 - it is only advice
+                    _log.debug("cannot compare %s", check.args[0], exc_info=True)
         finally:
             self._is_busy = False
 
@@ -125,7 +142,27 @@ class SplitMonitor:
                 # A new release, Python or secret is a deployment, not a split.
                 scope = f"{release} {sys.implementation.cache_tag} {has_objects}"
                 key = region.name, self._hash(scope.encode(), 8)
-                self._compare(region.name, key, self._make_record(fingerprint))
+                own = self._make_record(fingerprint)
+                if other := self._find_other(key, own):
+                    parts = own["parts"].items() ^ other["parts"].items()
+                    names = sorted({label for label, _ in parts})[:MAX_NAMES]
+                    split = _Split(other["node"], names or ["codec="])
+                    self._report(region.name.rpartition("|")[0], split)
+
+    def _check_class(self, name: str, release: str) -> None:
+        # Classes that a factory makes under one name are meant to differ.
+        distinction, definition = keyed_classes[name]
+        scope = f"{release} {sys.implementation.cache_tag}".encode() + distinction
+        own = {"node": self._me, "variant": self._hash(definition, 8)}
+        if self._find_other((name, self._hash(scope, 8)), own):
+            _log.warning(
+                "workers of one release do not share the results of calls with the "
+                "class %s or its instances, because its definition differs between "
+                "them or is too large to compare. Sort labels that come from a set, "
+                "compute defaults such as the time in a default_factory, or compute "
+                "the key with key=.",
+                name,
+            )
 
     def _make_record(self, fingerprint: Fingerprint) -> dict[str, Any]:
         parts = sorted(fingerprint.parts.items())[:MAX_PARTS]
@@ -135,25 +172,22 @@ class SplitMonitor:
             "parts": {k[:MAX_LABEL_LENGTH]: self._hash(v, 4) for k, v in parts},
         }
 
-    def _compare(self, name: str, key: object, own: dict[str, Any]) -> None:
-        """Report a difference from the registered worker, or replace a dead one."""
+    def _find_other(self, key: object, own: dict[str, Any]) -> Any:
+        """Return the registered worker's record if it differs; replace a dead one's."""
         registry, runtime = self._registry, self._runtime
         full, _ = registry.locate_key(runtime, key)
         body = json.dumps(own).encode()
         item = Change(full, body, int(RECORD_TTL * 1000))
         add = write_one(registry, runtime, Verb.SET, item._replace(when=When.NOTHING))
         if run(runtime, add).status is Status.HIT:
-            return
+            return None
         found = run(runtime, read(registry, runtime, key))
         other = None if found is None else json.loads(found.value)
         if other is None or other["node"] not in self._list_live_workers():
             run(runtime, write_one(registry, runtime, Verb.SET, item))
         elif other["variant"] != own["variant"] and other["node"] != own["node"]:
-            different = {
-                label for label, _ in own["parts"].items() ^ other["parts"].items()
-            }
-            names = sorted(different)[:MAX_NAMES] or ["codec="]
-            self._report(name.rpartition("|")[0], _Split(other["node"], names))
+            return other
+        return None
 
     def _report(self, function: str, split: _Split) -> None:
         if function not in self._splits:
