@@ -142,3 +142,19 @@ def test_autoreload_gives_new_results(run_cells, mode):
     )
 
     assert 1 == log.count("still has the old code") == log.count("reference to many")
+
+
+def test_a_module_s_function_sees_the_edits_of_a_notebook_s_class(run_cells):
+    strategy = """import dataclasses
+@dataclasses.dataclass(frozen=True)
+class Strategy:
+    def __add__(self, _): return self._signal() + weigh() + FEE
+    def _signal(self): return {}
+"""
+    check = "assert shop.plain(Strategy()) == {}".format
+    run_cells(
+        *("import shop", "FEE = 1", "def weigh(): return 10", strategy.format(100)),
+        *(check(111), "FEE = 2", check(112), "def weigh(): return 20", check(122)),
+        *(strategy.format(200), check(222), "unrelated = 1", check(222)),
+        "assert shop.plain.cache_info().misses == 4",
+    )

@@ -122,10 +122,13 @@ class Walk:
     Args:
         inner: the function or class inside the decorators.
         root: the project's folder, which may be an installed package.
+        notebook: the globals of a shell, whose classes the arguments may have.
     """
 
-    def __init__(self, inner: Any, root: str) -> None:
+    def __init__(self, inner: Any, root: str, notebook: Namespace | None) -> None:
         self._inner = inner
+        own = get_namespace(inner)
+        self._homes = [own] if notebook is None or notebook is own else [notebook, own]
         self._root = root
         self._found = Dependencies()
         # Code is visited before data, to learn which variables are mutable state.
@@ -149,12 +152,12 @@ class Walk:
         for name, value in options.items():
             self._data_queue.append(partial(self._add_value, name, value))
         self._drain()
-        namespace = get_namespace(self._inner)
-        if self._found.untracked and not inspection.has_file(namespace):
-            classes = [v for _, v in sorted(namespace.items()) if has_type(v, type)]
-            own = (cls for cls in classes if self._find_module(cls) is namespace)
-            self._add_callables("a class", own)
-            self._drain()
+        for namespace in self._homes:
+            if self._found.untracked and not inspection.has_file(namespace):
+                classes = [v for _, v in sorted(namespace.items()) if has_type(v, type)]
+                own = (cls for cls in classes if self._find_module(cls) is namespace)
+                self._add_callables("a class", own)
+                self._drain()
         return self._found
 
     def _is_project(self, namespace: Namespace) -> bool:
@@ -169,9 +172,10 @@ class Walk:
 
     def _find_module(self, value: Any) -> Namespace:
         """Return a definition's globals; those of `runpy` are not in `sys.modules`."""
-        own = get_namespace(self._inner)
-        is_own = has_type(value, type) and value.__module__ == own.get("__name__")
-        return own if is_own else get_namespace(value)
+        for home in self._homes:
+            if has_type(value, type) and value.__module__ == home.get("__name__"):
+                return home
+        return get_namespace(value)
 
     def _drain(self) -> None:
         while queue := self._code_queue or self._data_queue:

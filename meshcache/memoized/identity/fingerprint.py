@@ -314,7 +314,10 @@ class FunctionIdentity:
             "none_ttl=": policy.none_ttl,
             "cache_if=": policy.cache_if,
         }
-        found = Walk(inner, self._root).run(
+        notebook = (
+            getattr(find_shell(), "user_global_ns", None) if has_objects else None
+        )
+        found = Walk(inner, self._root, notebook).run(
             self._function,
             {k: v for k, v in options.items() if not isinstance(v, Unset | None)},
             (reason for reason, applies in reasons.items() if applies),
