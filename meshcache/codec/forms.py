@@ -25,6 +25,7 @@ from math import prod
 from typing import Any, Final, TypeAlias
 
 from meshcache import native
+from meshcache.codec.classes import find_class
 from meshcache.codec.keys import (
     MAX_KEY_BYTES,
     decode_key,
@@ -86,8 +87,14 @@ def list_item_tags(key: bytes) -> bytes:
     return tags if _SCALAR_TAGS.issuperset(tags) and b"<" not in list_tags(key) else b""
 
 
-def split_key(key: bytes, place: str = "") -> tuple[bytes, Form]:
-    """Return the plain key and the form of an encoded key."""
+def split_key(
+    key: bytes, place: str = "", *, keeps_schemas: bool = False
+) -> tuple[bytes, Form]:
+    """Return the plain key and the form of an encoded key.
+
+    With *keeps_schemas*, the definition of a class that no module has under its name
+    stays in the plain key, so the form is the same for all such classes.
+    """
     if _STYLED_TAGS.isdisjoint(list_tags(key)):
         return key, PLAIN_FORM
     styles = set[tuple[str, Style]]()
@@ -97,6 +104,9 @@ def split_key(key: bytes, place: str = "") -> tuple[bytes, Form]:
             styles.update((f"{at}.0{chr(tag)}", _AS_IS) for tag in tags)
             return part
         plain, style = _split_scalar(part)
+        is_class = keeps_schemas and plain[:1] == b"Y"
+        if is_class and find_class(plain[1:].decode("utf-8", "replace")) is None:
+            return part
         if style is _AS_IS and part[0] in CONTAINERS:
             return join_parts(
                 part, [make_plain(*each) for each in _list_parts(part, at)]
@@ -107,6 +117,15 @@ def split_key(key: bytes, place: str = "") -> tuple[bytes, Form]:
     plain = make_plain(key, place)
     styled = {at for at, style in styles if style is not _AS_IS}
     return plain, frozenset(each for each in styles if each[0] in styled)
+
+
+def count_class_keys(form: Form) -> int:
+    """Estimate the keys of one call that the definitions in *form* lead to.
+
+    In a list, each item may have any of them.
+    """
+    count = sum(place[-1] == "Y" for place, _ in form)
+    return int(count and count**count)
 
 
 def apply_form(plain: bytes, form: Form, place: str = "") -> set[bytes]:

@@ -131,10 +131,12 @@ class Aliases:
         if runtime is None:
             return steps
         memory, place = self._recall(runtime), get_place(self._signature)
-        forms = set[Form]()
-        for form, equal in {find_forms(key, place) for key in keys}:
+        forms, equals = set[Form](), set[Form]()
+        for key in keys:
+            form, equal = find_forms(key, place, memory.known.forms, forms)
             forms.add(form)
-            if equal and equal not in memory.known.forms:
+            if equal and equal not in equals and equal not in memory.known.forms:
+                equals.add(equal)
                 forms.add(extend_equal_forms(memory.known.forms | forms, equal))
         forms.discard(PLAIN_FORM)
         if has_further:

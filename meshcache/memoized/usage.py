@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from meshcache.codec.equality import (
@@ -21,6 +22,7 @@ from meshcache.codec.forms import (
     TooManyKeys,
     apply_form,
     combine,
+    count_class_keys,
     split_key,
 )
 from meshcache.codec.keys import join_elements, split_elements
@@ -30,6 +32,9 @@ from meshcache.memoized.arguments import Signature
 
 MAX_SIGNATURES: Final = 8
 MAX_FORMS: Final = 256
+MAX_CLASS_KEYS: Final = 128
+"""Beyond so many keys for each call, the schemas that a factory makes are not recorded,
+or they would fill the record. Only an invalidation with the same schema finds those."""
 
 _codec: Final = MsgpackCodec()
 
@@ -82,6 +87,8 @@ class Usage(NamedTuple):
             if signature is not None and other != signature:
                 keys.update(_rebind(key, signature, other))
         plains = {split_key(each, place)[0] for each in keys}
+        if b"Y" in key:
+            plains |= {split_key(each, place, keeps_schemas=True)[0] for each in keys}
         forms = [form for form in self.forms if not is_equal_form(form)]
         for plain in plains:
             keys.add(plain)
@@ -123,9 +130,15 @@ def _are_too_many(keys: set[bytes], like: bytes) -> bool:
     return len(keys) > MAX_KEYS or (len(keys) - 1) * len(like) > MAX_BYTES
 
 
-def find_forms(key: bytes, place: str) -> tuple[Form, Form]:
-    """Return the forms of a key by the rules of `forms`, and by those of `equality`."""
+def find_forms(key: bytes, place: str, *known: Collection[Form]) -> tuple[Form, Form]:
+    """Return the forms of a key by the rules of `forms`, and by those of `equality`.
+
+    The first has the definitions of schemas if they fit beside the *known* forms.
+    """
     plain, form = split_key(key, place)
+    if form and count_class_keys(form) and not any(form in each for each in known):
+        if sum(map(count_class_keys, chain([form], *known))) > MAX_CLASS_KEYS:
+            plain, form = split_key(key, place, keeps_schemas=True)
     return form, find_equal_form(plain)
 
 

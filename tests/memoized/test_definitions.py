@@ -7,12 +7,14 @@ import sys
 import tracemalloc
 import types
 from dataclasses import make_dataclass
+from decimal import Decimal
 from random import Random
 
 import pytest
 
 from meshcache import MISSING
 from meshcache.codec import definitions
+from meshcache.memoized import usage
 from meshcache.testing import isolated
 from tests.memoized.test_contents import memoize
 
@@ -488,3 +490,41 @@ def test_a_schema_has_one_key_before_and_after_its_first_use(cache, restart, kin
     getattr(module.Answer, "model_rebuild", list)()
 
     assert unused == key_for(module.Answer)
+
+
+def make_schema(number, name="Reply"):
+    return type(name, (), {"number": number, "__module__": __name__})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 2, 6])
+def test_schemas_for_each_request_do_not_cost_other_results(cache, caplog, count):
+    def make(number):
+        return [make_schema(number + each / 8) for each in range(count)]
+
+    cached = memoize(cache, lambda price, schemas: schemas[0].number)
+    for number in range(300):
+        cached(Decimal("1.50"), make(number))
+    cached(3, make(1))
+
+    cached.refresh(2, make(0))
+    cached.invalidate(Decimal("1.5"), make(299))
+
+    assert MISSING is cached.peek(Decimal("1.50"), make(299))
+    assert [1, 298] == [
+        cached.peek(3, make(1)),
+        cached.peek(Decimal("1.50"), make(298)),
+    ]
+    assert [] == caplog.messages
+
+
+def test_a_global_class_is_invalidated_by_name_beside_any_schemas(cache, monkeypatch):
+    monkeypatch.setattr(usage, "MAX_CLASS_KEYS", 0)
+    cached = memoize(cache, lambda schema: schema.number)
+    monkeypatch.setitem(globals(), "Order", old := make_schema(1, "Order"))
+    cached(old)
+
+    monkeypatch.setitem(globals(), "Order", new := make_schema(2, "Order"))
+    cached.invalidate(new)
+
+    assert MISSING is cached.peek(old)
