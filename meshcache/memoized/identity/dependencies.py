@@ -125,7 +125,9 @@ class Walk:
         notebook: the globals of a shell, whose classes the arguments may have.
     """
 
-    def __init__(self, inner: Any, root: str, notebook: Namespace | None) -> None:
+    def __init__(
+        self, inner: Any, root: str, notebook: Namespace | None = None
+    ) -> None:
         self._inner = inner
         own = get_namespace(inner)
         self._homes = [own] if notebook is None or notebook is own else [notebook, own]

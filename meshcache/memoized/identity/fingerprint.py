@@ -151,9 +151,12 @@ class FunctionIdentity:
         """Return a number that changes when a class of its module is defined again.
 
         The fingerprint may stay the same then, but decoded results have the old class.
+        It also changes with the fingerprint of calls with objects, whose near keys do
+        not have that.
         """
         values = [*get_namespace(self._inner).values()]
-        return hash(tuple(id(value) for value in values if has_type(value, type)))
+        variant = True in self._earlier and self.get_variant(has_objects=True)
+        return hash((variant, *(id(v) for v in values if has_type(v, type))))
 
     def get_variant(self, *, has_objects: bool = False) -> bytes:
         """Return the variant of the function's keys; see `hashing`."""
