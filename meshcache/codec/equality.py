@@ -5,12 +5,13 @@ must reach both calls. This module continues where `forms` ends: it takes a plai
 apart into
 
 - the *common key*, which all equal arguments share. It has ints for bools and whole
-  floats, floats for the decimals that equal one, sets for frozensets, dicts for their
-  subclasses in `collections`, and frozen models without the list of their set fields;
+  floats, floats for the decimals that equal one, sets for frozensets, and dicts for their
+  subclasses in `collections`;
 - a form, which says where the key had something else.
 
 These forms are recorded with those of `forms`. Their places begin with "=", so releases
-that do not know them pass over them.
+that do not know them pass over them. Release 0.10 also has the set fields of a frozen
+model in its keys. Its forms for those are applied here, but no new ones are made.
 
 A function should have few forms, however its data varies. So each part of a key has a
 place at three levels, and a form uses the coarsest at which its parts agree:
@@ -72,7 +73,7 @@ _SAMPLES: Final = {
     ord("f"): encode_key(0.5),
     ord("i"): b"i1",
 }
-_STYLED_TAGS: Final = frozenset(b".FT|QV")
+_STYLED_TAGS: Final = frozenset(b".FT|Q")
 """The tags, as `list_tags` returns them, of the parts that may have a style."""
 
 
@@ -101,13 +102,19 @@ def is_equal_form(form: Form) -> bool:
     return any(place[:1] == "=" for place, _ in islice(form, 1))
 
 
+def list_own_forms(known: Iterable[Form]) -> list[Form]:
+    """Return the equal forms, without those that release 0.10 has for frozen models."""
+    equal = filter(is_equal_form, known)
+    return [form for form in equal if not any("V" in place[:-1] for place, _ in form)]
+
+
 def extend_equal_forms(known: Iterable[Form], form: Form) -> Form:
     """Return the form to record for *form*; nothing if none is needed or has room.
 
     Forms that agree wherever both have a place are merged, so that optional fields
     need a form for each field, and not for each combination.
     """
-    recorded, merged, styles = [*filter(is_equal_form, known)], form, dict(form)
+    recorded, merged, styles = list_own_forms(known), form, dict(form)
     for other in recorded:
         if form <= other:
             return PLAIN_FORM
@@ -164,7 +171,8 @@ def _collect_parts(key: bytes, places: _Places, parts: list[_Part]) -> None:
             _collect_parts(_SAMPLES.get(tag, b"n"), items, parts)
         return
     common, style = _read_style(key)
-    parts.append(_Part(places, _get_kind(common), style))
+    if common[:1] != b"V":
+        parts.append(_Part(places, chr(common[0]), style))
     if common[:1] == b"f":
         parts.append(_Part(places, "i", _FLOAT, is_hint=True))
     elif common[:1] == b"Q":
@@ -252,8 +260,6 @@ def _read_style(key: bytes) -> tuple[bytes, Style]:  # noqa: PLR0911
             return encode_key(float(exact)), _DECIMAL
     elif tag == b"|":
         return b"<" + key[1:], ("frozenset", b"")
-    elif (model := _split_model(key)) and model[2] != b"n":
-        return _set_given(model, b"n"), ("given", model[2])
     elif tag == b"R" and (items := split_elements(key[1:]))[0] in _DICTS:
         content, rest = split_elements(items[1][1:])
         order = b""

@@ -212,6 +212,13 @@ def encode_in_call(value: object, reading: Reading | None) -> bytes | Detailed:
     return encode_if_compiled(value) or encode_argument(value, reading=reading)
 
 
+def encode_former(value: object, reading: Reading) -> bytes:
+    """Return the encoding of release 0.10, in which set fields are not a detail."""
+    former = Reading(reading)
+    former.is_former = True
+    return strip_details(encode_in_call(value, former))
+
+
 def encode_token(token: object, reading: Reading) -> object:
     """Encode the result of a `__cache_key__`; None if it is refused, and so ignored."""
     try:
@@ -566,8 +573,15 @@ def _encode_payload(value: Any, depth: int, details: _Collected) -> bytes:
         _add_class(details, cls, converter.name)
     elif details is not None and cls.__dictoffset__ and not issubclass(cls, tzinfo):
         _add_attributes(details, value, depth)
-    parts = converter.name, _read(converter.to_payload, value)
-    return _encode_elements(tag, parts, depth, details, _no_step)
+    payload = _read(converter.to_payload, value)
+    is_model = converter.kind is Kind.DATACLASS
+    if is_model and details is not None and payload[1] is not None:
+        details.append(
+            sorted(map(str.__str__, payload[1]))
+        )  # The fields that were set.
+        details.are_needed = details.reading.has_unset_fields = True
+        payload[1] = payload[1] if details.reading.is_former else None
+    return _encode_elements(tag, (converter.name, payload), depth, details, _no_step)
 
 
 def _encode_content(value: Any, depth: int, details: _Details) -> bytes:

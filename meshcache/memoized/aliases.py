@@ -29,11 +29,11 @@ from weakref import WeakSet
 from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
-from meshcache.codec.equality import MAX_EQUAL_FORMS, extend_equal_forms, is_equal_form
+from meshcache.codec.equality import MAX_EQUAL_FORMS, extend_equal_forms, list_own_forms
 from meshcache.codec.forms import PLAIN_FORM, Form, TooManyKeys
 from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable
-from meshcache.hashing import VARIANT_BYTES, strip_variant
+from meshcache.hashing import VARIANT, VARIANT_BYTES, strip_variant
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
 from meshcache.memoized.arguments import Binder, Signature
@@ -58,6 +58,9 @@ MAX_RECORD_BYTES: Final = 512 * 1024
 
 FURTHER_ARGUMENTS: Final[Form] = frozenset({("further", ("plain", b""))})
 """Records that a batch function has got more than its keys. No key has this place."""
+
+FORMER: Final = VARIANT.ljust(VARIANT_BYTES, b"\0")
+"""The variant that marks a call's key in release 0.10, which is always an alias."""
 
 _log: Final = Logger("meshcache.values")
 
@@ -175,9 +178,9 @@ class Aliases:
         return result
 
     def delete_around_load(
-        self, runtime: Runtime | None, key: bytes, steps: Steps[Result]
+        self, runtime: Runtime | None, keys: Sequence[bytes], steps: Steps[Result]
     ) -> Steps[Result]:
-        """Run *steps*, which load this full key, and delete its aliases.
+        """Run *steps*, which load the first of these keys, and delete its aliases.
 
         If all results must be removed for that, they are removed first. Restoring the
         result afterwards could undo an invalidation that came during the load.
@@ -185,11 +188,11 @@ class Aliases:
         if runtime is not None:
             yield from self.synchronize(runtime)
             try:
-                self._list_aliases([key], self._recall(runtime).known)
+                self._list_aliases(keys, self._recall(runtime).known)
             except TooManyKeys:
                 self._warn_of_clearing()
             else:
-                return (yield from self.delete_after(runtime, [key], steps))
+                return (yield from self.delete_after(runtime, keys, steps))
             yield from clear(self._region, runtime)
         return (yield from steps)
 
@@ -230,11 +233,10 @@ class Aliases:
             self._warn_of_clearing()
             yield from clear(region, runtime)
             return True
-        if sum(map(is_equal_form, known.forms)) >= MAX_EQUAL_FORMS:
+        if len(known.forms) >= MAX_EQUAL_FORMS <= len(list_own_forms(known.forms)):
             log_notice(
-                f"the arguments of {region.label} mix ints, floats and bools, or leave "
-                "out fields of frozen models, in too many ways to record; pass "
-                "invalidate the same types and fields as the call had"
+                f"the arguments of {region.label} mix ints, floats and bools in too "
+                "many ways to record; pass invalidate the same types as the call had"
             )
         if aliases:
             yield from delete_many(region, runtime, aliases)
@@ -267,7 +269,16 @@ class Aliases:
         own = {strip_variant(key).partition(b"\0")[2] for key in keys}
         found = {each for key in own for each in known.list_keys(key, self._signature)}
         stored = {each for key in found for each in list_stored_keys(prefix + key)}
+        own -= {
+            key[VARIANT_BYTES:].partition(b"\0")[2]
+            for key in keys
+            if key.startswith(FORMER)
+        }
         return sorted(stored - {self._region.shorten_key(prefix + key) for key in own})
+
+    def mark_former(self, encoded: bytes) -> bytes:
+        """Return the key to pass after a call's own, if `encode_former` differs."""
+        return FORMER + strip_variant(self._region.prefix) + encoded
 
     def _warn_of_clearing(self) -> None:
         if not self._has_warned:

@@ -97,8 +97,8 @@ class RegionHandles:
         """Return the arguments of each result that `invalidate(*args)` deletes."""
         return [args]
 
-    def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
-        """Return the whole key of one result, before it is shortened."""
+    def _encode_call(self, runtime: Runtime | None, args: Bound) -> list[bytes]:
+        """Return the whole keys of one result, before they are shortened."""
         raise NotImplementedError
 
 
@@ -188,8 +188,8 @@ class _CallHandles(RegionHandles):
         runtime = self._region.attached()
         return await arun(runtime, operation(runtime, *calls))
 
-    def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
-        return self._memo.build_key(runtime, self._keys.identify(args, {}))
+    def _encode_call(self, runtime: Runtime | None, args: Bound) -> list[bytes]:
+        return self._memo.list_keys(runtime, self._keys.identify(args, {}))
 
     def invalidate(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._run(self._memo.delete, *self._keys.identify_partial(args, kwargs))

@@ -108,8 +108,8 @@ def _encode_calls(
 ) -> Iterator[bytes]:
     for call in calls:
         for args in handles._split_call(call):
-            yield handles._encode_call(runtime, args)
+            yield from handles._encode_call(runtime, args)
             for spelling in list_id_spellings(args)[1:]:
                 # If `key=` refuses a spelling, that call has no result to invalidate.
                 with suppress(Exception):
-                    yield handles._encode_call(runtime, spelling)
+                    yield from handles._encode_call(runtime, spelling)

@@ -13,10 +13,12 @@ from meshcache.clock import monotonic
 from meshcache.codec.keys import (
     Detailed,
     decode_key,
+    encode_former,
     encode_key,
     encode_token,
     get_refusal,
     has_same_objects,
+    strip_details,
 )
 from meshcache.codec.readings import Reading
 from meshcache.codec.values import MsgpackCodec
@@ -113,11 +115,16 @@ class Memo:
         variant = self.identity.get_variant(has_objects=True)
         return variant + strip_variant(self.region.prefix)
 
-    def build_key(self, runtime: Runtime | None, call: Call) -> bytes:
-        """Return the whole key of *call*, before it is shortened."""
+    def list_keys(self, runtime: Runtime | None, call: Call) -> list[bytes]:
+        """Return the whole key of *call*, and that of release 0.10 if it differs."""
         # Without a node nothing is stored, so the fingerprint does not matter.
         prefix = self._get_prefix(has_objects=runtime is not None and call.has_objects)
-        return build_key(prefix, self.keys.encode(call), call.spelling)
+        keys = [build_key(prefix, encoding := self.keys.encode(call), call.spelling)]
+        if call.reading.has_unset_fields:
+            former = encode_former(call.keyed, call.reading)
+            if former != strip_details(encoding):  # The model may be a detail itself.
+                keys.append(self.aliases.mark_former(former))
+        return keys
 
     def _locate(self, call: Call, *, is_stored: bool = True) -> tuple[object, bytes]:
         """Return the keys of *call* in the near cache and in the store."""
@@ -369,7 +376,8 @@ class Memo:
         """
         if not self._runs_on_owner:
             return "", b""
-        if self._settings.key is None and not call.spelling:
+        is_in_key = not call.spelling and not call.reading.has_unset_fields
+        if self._settings.key is None and is_in_key:
             return self.region.name, b""
         try:
             # The value codec preserves order. `encode_key` bounds the size.
@@ -437,7 +445,9 @@ class Memo:
 
     def delete(self, runtime: Runtime | None, *calls: Call) -> Steps[bool]:
         """Delete results, however they were written; return whether one existed."""
-        keys = [*dict.fromkeys(self.build_key(runtime, call) for call in calls)]
+        keys = [
+            *dict.fromkeys(k for call in calls for k in self.list_keys(runtime, call))
+        ]
         steps = delete_many(self.region, runtime, [*map(self.region.shorten_key, keys)])
         return bool((yield from self.aliases.delete_after(runtime, keys, steps)))
 
@@ -448,13 +458,14 @@ class Memo:
             region.record_unstored(refusal)
             yield from self.delete(runtime, call)
             return
-        full = region.shorten_key(whole := self.build_key(runtime, call))
+        keys = self.list_keys(runtime, call)
+        full = region.shorten_key(keys[0])
         stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
         region.check_size(runtime, full, stored)
         item = Change(full, stored, ttl_ms)
         write = partial(write_one, region, runtime, Verb.SET, item)
         steps = self._register_before(runtime, call, write())
-        yield from self.aliases.delete_after(runtime, [whole], steps, restore=write)
+        yield from self.aliases.delete_after(runtime, keys, steps, restore=write)
 
     def refresh(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         """Run the function now, and store and return its result."""
@@ -463,8 +474,8 @@ class Memo:
             return (yield from self._load(runtime, call))
         request = self._build_request(runtime, call)
         steps = refresh(self.region, runtime, request)
-        whole = self.build_key(runtime, call)
-        steps = self.aliases.delete_around_load(runtime, whole, steps)
+        keys = self.list_keys(runtime, call)
+        steps = self.aliases.delete_around_load(runtime, keys, steps)
         return (yield from self._register_before(runtime, call, steps))
 
     def key_for(self, /, *args: Any, **kwargs: Any) -> bytes:

@@ -170,3 +170,40 @@ def test_a_model_is_invalidated_after_a_trip_through_json(cache, is_frozen):
         cached(loaded), cached(model(text="milk"))
         cached.invalidate(invalidated)
         assert (MISSING, 1) == (cached.peek(loaded), cached.peek(model(text="milk")))
+
+
+@pytest.fixture
+def search():
+    """A frozen model with eight optional fields."""
+    fields = {f"f{n}": (int | None, None if n % 2 else n) for n in range(7)}
+    return pytest.importorskip("pydantic").create_model(
+        "Search", __config__={"frozen": True}, n=(int, ...), new=(bool, False), **fields
+    )
+
+
+@pytest.mark.slow
+def test_any_combination_of_set_fields_is_invalidated(cache, caplog, search):
+    cached = memoize(cache, lambda query: sorted(query.model_fields_set))
+    queries = [
+        search(n=n, **{f"f{bit}": 2 for bit in range(7) if n >> bit & 1})
+        for n in range(128)
+    ]
+    complete = [search(**query.model_dump()) for query in queries]
+    for query in (*queries, *complete[-9:]):
+        assert sorted(query.model_fields_set) == cached(query)
+
+    for query in complete[1:]:
+        cached.invalidate(query)
+
+    assert [["n"]] + [MISSING] * 127 == [*map(cached.peek, queries)]
+    assert "" == caplog.text
+
+
+@pytest.mark.slow
+def test_a_result_can_be_set_if_only_an_attribute_has_unset_fields(cache, search):
+    cached, value = memoize(cache, lambda value: 1), Sealed(1)
+    vars(value)["query"] = search(n=1)
+
+    cached.set(2, value)
+
+    assert 2 == cached(value)

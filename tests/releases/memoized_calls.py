@@ -51,6 +51,16 @@ class Frozen(pydantic.BaseModel, frozen=True):
     page: int = 1
 
 
+class Filter(pydantic.BaseModel, frozen=True):
+    number: int
+    new: bool = False
+    organic: bool = False
+    loose: bool | None = None
+    green: bool | None = None
+    cheap: bool | None = None
+    local: bool | None = None
+
+
 @dataclass
 class Box(Generic[T]):
     item: T
@@ -130,7 +140,6 @@ KEPT = {
     ),
     "parsed URL": lambda: urlparse("/a"),
     "long model": lambda: Search(text="t" * 70_000),
-    "frozen model": lambda: Frozen(text="tea"),
     "dataclass": lambda: Box([Box({"b": 1, "a": 2})]),
     "frozen dataclass": lambda: Sealed({"b": 1, "a": 2}),
     "derived attribute": lambda: attach(Sealed(1), scale={"b": 1, "a": 2}),
@@ -169,7 +178,10 @@ CHANGED = {
 }
 """In release 0.9, these had the key of another argument. Invalidations still cross."""
 
-ARGUMENTS = KEPT | CHANGED
+MOVED = {"frozen model": lambda: Frozen(text="tea")}
+"""These have another key than in release 0.10. Invalidations still cross."""
+
+ARGUMENTS = KEPT | CHANGED | MOVED
 database = {"price": 0}
 
 
@@ -201,6 +213,15 @@ def invalidate(functions, names):
     for name in names:
         one.invalidate(ARGUMENTS[name]())
         many.invalidate(7, argument=ARGUMENTS[name]())
+
+
+def make_filters():
+    """Return models that leave out fields in more ways than release 0.10 records."""
+    names = [*Filter.model_fields][1:]
+    return [
+        Filter(number=n, **{name: True for at, name in enumerate(names) if n >> at & 1})
+        for n in range(2 ** len(names))
+    ]
 
 
 def record():

@@ -25,7 +25,10 @@ RECORDS = Path(__file__).with_name("calls")
 
 @pytest.mark.parametrize(
     ("release", "names"),
-    [(test_upgrade.RELEASE_0_9, calls.KEPT), (test_upgrade.PREVIOUS, calls.ARGUMENTS)],
+    [
+        (test_upgrade.RELEASE_0_9, calls.KEPT),
+        (test_upgrade.PREVIOUS, calls.KEPT | calls.CHANGED),
+    ],
     ids=["0.9", "previous"],
 )
 def test_calls_have_the_keys_that_a_release_recorded(release, names):
@@ -59,7 +62,7 @@ def test_results_and_invalidations_cross_both_ways(start, previous, identity, ow
 
     for loader, other in (both, both[::-1]):
         assert {} == load(loader, 1, ALL)
-        assert {} == load(other, 2, ALL)
+        assert {} == load(other, 2, [n for n in ALL if n not in calls.MOVED])
         loader("functions[0](8)")
 
         other(f"calls.invalidate(functions, {ALL})")
@@ -68,3 +71,30 @@ def test_results_and_invalidations_cross_both_ways(start, previous, identity, ow
         assert {name: [3, 3] for name in ALL} == reloaded
         assert 3 != loader("functions[0](8)")  # It has not removed all results.
         loader(f"calls.invalidate(functions, {ALL})")
+
+
+def test_every_write_crosses_for_models_with_fields_left_out(start, previous):
+    both = [start(each, release="1") for each in (previous, CHECKOUT)]
+    settle(*both)
+    for each in both:
+        each("globals().update(calls=import_module('memoized_calls'))")
+        each("globals().update(zip(['one', 'many'], calls.memoize('code')))")
+    loads = {"one": "one(f)", "many": "many([f], 0)[f] + many([7], f)[7]"}
+    writes = [
+        ("one", "one.invalidate(f)"),
+        ("one", "one.set(0, f)"),
+        ("one", "one.refresh(f)"),
+        ("many", "(many.invalidate(f, argument=0), many.invalidate(7, argument=f))"),
+    ]
+
+    for loader, other in (both, both[::-1]):
+        for name, write in writes:
+            load = f"sorted({{{loads[name]} for f in calls.make_filters()}})"
+            loader(f"calls.database.update(price=1) or {name}.invalidate_all()")
+            assert 0 not in loader(load)
+            loader("calls.database.update(price=0)")
+            other("calls.database.update(price=0)")
+
+            other(f"len([{write} for f in calls.make_filters()])")
+
+            assert [0] == loader(load), write
