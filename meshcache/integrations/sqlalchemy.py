@@ -13,11 +13,7 @@ from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, Table, event, inspect, util
-from sqlalchemy.exc import MissingGreenlet
-from sqlalchemy.orm import Mapper, Session
-from sqlalchemy.sql.util import find_tables
-
+from meshcache.config.floors import check_floors
 from meshcache.errors import ConfigError
 from meshcache.integrations.changes import (
     ArgumentsOf,
@@ -36,6 +32,12 @@ from meshcache.integrations.statements import (
     parse_write,
 )
 from meshcache.runtime.loading.chain import skip_store_if
+
+with check_floors("sqlalchemy"):
+    from sqlalchemy import Connection, Engine, Table, event, inspect, util
+    from sqlalchemy.exc import MissingGreenlet
+    from sqlalchemy.orm import Mapper, Session
+    from sqlalchemy.sql.util import find_tables
 
 __all__ = ["depends_on"]
 

@@ -11,12 +11,16 @@ from meshcache.codec import types
 from meshcache.codec.values import MsgpackCodec
 from meshcache.testing import isolated
 
-pydantic = pytest.importorskip("pydantic", minversion="2.12")
+pydantic = pytest.importorskip("pydantic")
 core = pytest.importorskip("pydantic_core")
 
 pytestmark = pytest.mark.slow
 
 codec = MsgpackCodec()
+
+
+IS_RECENT = hasattr(core, "MISSING")
+needs_recent = pytest.mark.skipif(not IS_RECENT, reason="needs pydantic 2.12")
 
 
 class SecureUrl(pydantic.AnyUrl):
@@ -43,13 +47,11 @@ def constrain(**constraints):
         (pydantic.HttpUrl, "https://ada:pw@thé.example:8/a b?c=%41#d"),
         (pydantic.AnyUrl, "mailto:ada@example.org"),
         (pydantic.FileUrl, "file:///a/b"),
-        (pydantic.WebsocketUrl, "ws://[::1]"),
+        (pydantic.AnyUrl, "ws://[::1]"),
         (pydantic.RedisDsn, "redis://"),
         (pydantic.PostgresDsn, "postgres://ada:pw@one:1,two:2/shop"),
         (pydantic.MongoDsn, "mongodb://one"),
-        (SecureUrl, "https://example.org"),
         (constrain(default_port=8, default_path="/a"), "http://example.org"),
-        (constrain(preserve_empty_path=True), "https://example.org?a"),
         (core.Url, "https://example.org"),
         (set[pydantic.HttpUrl], ["https://a.example", "https://a.example/"]),
         (re.Pattern, "(?i)a+"),
@@ -58,11 +60,19 @@ def constrain(**constraints):
         (pydantic.IPvAnyNetwork, "10.0.0.0/8"),
         (pydantic.AwareDatetime, "2020-01-01T00:00+02:00"),
         (Any, pydantic.NameEmail("Ada", "ada@example.org")),
-        (Any, core.MISSING),
     ],
 )
 def test_a_validated_field_reads_back(hint, given):
     assert_reads_back(pydantic.TypeAdapter(hint).validate_python(given))
+
+
+@needs_recent
+def test_the_field_types_of_recent_versions_read_back():
+    bare = pydantic.TypeAdapter(constrain(preserve_empty_path=True))
+
+    assert_reads_back(bare.validate_python("https://example.org?a"))
+    assert_reads_back(SecureUrl("https://example.org"))
+    assert_reads_back(core.MISSING)
 
 
 @pytest.mark.filterwarnings("ignore:The `Color` class is deprecated")
@@ -73,6 +83,7 @@ def test_a_color_reads_back():
     assert pickle.dumps(color) == pickle.dumps(codec.decode(codec.encode(color)))
 
 
+@needs_recent
 def test_a_url_with_further_state_is_refused():
     url = SecureUrl("https://example.org")
     url.visits = 1

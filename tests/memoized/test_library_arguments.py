@@ -13,9 +13,9 @@ from meshcache.memoized.calls import Snapshot
 from tests.memoized import test_contents
 from tests.memoized.test_contents import check_separate, memoize
 
-attrs, np, pd, pl, pa, pydantic, sqlmodel = map(
+attrs, np, pd, pl, pa, pydantic = map(
     pytest.importorskip,
-    ["attrs", "numpy", "pandas", "polars", "pyarrow", "pydantic", "sqlmodel"],
+    ["attrs", "numpy", "pandas", "polars", "pyarrow", "pydantic"],
 )
 pytestmark = pytest.mark.slow
 cache = test_contents.cache
@@ -109,13 +109,20 @@ def test_a_snapshot_does_not_follow_the_original(make):
     assert [1, 2] == [*copy.more]
 
 
-class KeyedRow(sqlmodel.SQLModel, table=True):
-    id: int = sqlmodel.Field(primary_key=True)
+def test_a_row_is_refused(cache):
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class KeyedRow(sqlmodel.SQLModel, table=True):
+        __qualname__ = "KeyedRow"
+        id: int = sqlmodel.Field(primary_key=True)
+
+    with pytest.raises(KeyRefused, match="no stable encoding"):
+        memoize(cache, lambda value: 1)(KeyedRow(id=1))
 
 
-def test_rows_secrets_and_masks_are_refused(cache):
+def test_secrets_and_masks_are_refused(cache):
     secret = Search(more=pydantic.SecretStr("a"))
-    for value in (KeyedRow(id=1), secret, np.ma.array([1]), np.array([object()])):
+    for value in (secret, np.ma.array([1]), np.array([object()])):
         with pytest.raises(KeyRefused, match="ignore="):
             memoize(cache, lambda value: 1)(value)
 

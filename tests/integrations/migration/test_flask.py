@@ -12,7 +12,8 @@ import pytest
 pytest.importorskip("flask_caching")
 
 import flask_caching
-from cachelib.serializers import JSONSerializer, RedisSerializer
+from cachelib import serializers
+from cachelib.serializers import RedisSerializer
 from flask_caching.backends import RedisCache
 
 from meshcache import ConfigError
@@ -79,8 +80,11 @@ def test_neighbouring_stages_answer_as_redis_alone(describe, stages):
         run(sites[0], "sync", "--check", *(f"--prefix={each}" for each in TENANTS))
 
 
+JSON = getattr(serializers, "JSONSerializer", None)  # The oldest cachelib has none.
+
+
 @pytest.mark.parametrize(
-    "more", [{}, {"CACHE_KEY_PREFIX": "s*_", "CACHE_SERIALIZER": JSONSerializer}]
+    "more", [{}, {"CACHE_KEY_PREFIX": "s*_", "CACHE_SERIALIZER": JSON}]
 )
 @pytest.mark.filterwarnings("ignore:CACHE_SERIALIZER is set but MeshCache")
 def test_an_application_goes_in_and_back(describe, raw, more):
