@@ -12,6 +12,7 @@ from datetime import tzinfo
 from typing import Any, Final
 
 from meshcache.codec.classes import get_imported
+from meshcache.interrupts import is_interrupt
 
 _MAX_SEPARATE_COLUMNS: Final = 100
 """pandas warns about a frame with more blocks, so a wider one is consolidated."""
@@ -197,8 +198,8 @@ def _check_frequency(index: Any, frequency: str) -> None:
 def _set_frequency(index: Any, frequency: str) -> None:
     try:
         index.freq = frequency
-    except ValueError:
-        if getattr(index, "tz", None) is None:
+    except Exception as error:  # pandas 2 raises an error of pytz.
+        if getattr(index, "tz", None) is None or is_interrupt(error):
             raise
         # Where daylight saving time skips a midnight, that day begins at another hour.
         # pandas makes such an index, but accepts its frequency only for the dates.
