@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Annotated
 
 import pytest
@@ -491,6 +491,20 @@ def test_long_keys_have_a_page_each(app, get, size):
 
     assert [*"abab"] == [answer.json() for answer in answers]
     assert [*"ab"] == rendered
+
+
+def test_a_key_with_an_unreadable_attribute_stores_no_page(app, get, caplog):
+    user = make_dataclass("User", [], frozen=True)()
+    vars(user)["session"] = object()
+
+    @app.get("/")
+    @cached(60, key=lambda: user)
+    async def index():
+        return "tea"
+
+    assert all("detail=key" in get(app).headers["cache-status"] for _ in range(2))
+    (warning,) = caplog.messages
+    assert "the attribute 'session'" in warning
 
 
 def test_each_kind_of_route_reports_its_cache_status(app, get):

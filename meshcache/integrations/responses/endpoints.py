@@ -11,7 +11,7 @@ from threading import BoundedSemaphore
 from typing import Any, Final, ParamSpec, TypeVar, cast, final
 from weakref import WeakSet
 
-from meshcache.codec.readings import Reading
+from meshcache.codec.keys import encode_in_call, get_refusal
 from meshcache.errors import ConfigError
 from meshcache.integrations.responses.exchange import (
     Exchange,
@@ -24,7 +24,7 @@ from meshcache.integrations.responses.routes import WRAPPER_ATTRIBUTE
 from meshcache.integrations.responses.rules import Headers
 from meshcache.lifecycle.default import start_with_worker
 from meshcache.logs import Logger
-from meshcache.memoized.calls import encode_briefly
+from meshcache.memoized.calls import abbreviate
 from meshcache.operations.freshness import checked_seconds
 from meshcache.operations.ttl import Seconds
 from meshcache.redaction import describe_callable
@@ -192,10 +192,13 @@ class _Endpoint:
             bound = self._signature.bind(*args, **kwargs)
             bound.apply_defaults()
             identity = self._key(**{n: bound.arguments[n] for n in self._key_names})
-            if identity is None:
+            encoding = encode_in_call(identity, None)
+            if refusal := get_refusal(encoding):
+                self._warn_once(refusal)
+            if identity is None or refusal:
                 exchange.status.detail = "key"
                 return None
-            user = encode_briefly(identity, Reading())
+            user = abbreviate(encoding)
         return Permit(self._ttl, user, self._build_headers(private=bool(user or guard)))
 
     def _build_headers(self, *, private: bool) -> Headers:
