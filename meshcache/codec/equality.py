@@ -5,8 +5,8 @@ must reach both calls. This module continues where `forms` ends: it takes a plai
 apart into
 
 - the *common key*, which all equal arguments share. It has ints for bools and whole
-  floats, floats for the decimals that equal one, sets for frozensets, and dicts for their
-  subclasses in `collections`;
+  floats, floats for the decimals that equal one, sets for frozensets, and dicts for
+  their subclasses in `collections`;
 - a form, which says where the key had something else.
 
 These forms are recorded with those of `forms`. Their places begin with "=", so releases
@@ -245,7 +245,7 @@ def _set_given(model: list[bytes], given: bytes) -> bytes:
     return b"V" + join_elements((name, b"[" + join_elements((fields, given, *rest))))
 
 
-def _read_style(key: bytes) -> tuple[bytes, Style]:  # noqa: PLR0911
+def _read_style(key: bytes) -> tuple[bytes, Style]:
     """Return how a part is written, and its common key apart from its items."""
     tag = key[:1]
     if tag in b"FT":

@@ -136,9 +136,9 @@ def find_forms(key: bytes, place: str, *known: Collection[Form]) -> tuple[Form, 
     The first has the definitions of schemas if they fit beside the *known* forms.
     """
     plain, form = split_key(key, place)
-    if form and count_class_keys(form) and not any(form in each for each in known):
-        if sum(map(count_class_keys, chain([form], *known))) > MAX_CLASS_KEYS:
-            plain, form = split_key(key, place, keeps_schemas=True)
+    is_new = form and count_class_keys(form) and not any(form in each for each in known)
+    if is_new and sum(map(count_class_keys, chain([form], *known))) > MAX_CLASS_KEYS:
+        plain, form = split_key(key, place, keeps_schemas=True)
     return form, find_equal_form(plain)
 
 

@@ -111,7 +111,7 @@ def vat(argument): return 19
     ],
 )
 def test_a_class_that_differs_between_workers_is_named(
-    start, project, make_node, monkeypatch, until, caplog, argument, named
+    start, project, make_node, monkeypatch, until, *, caplog, argument, named
 ):
     def call(labels):
         monkeypatch.setenv("LABELS", labels)
