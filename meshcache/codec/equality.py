@@ -1,17 +1,19 @@
 """Arguments that are equal although their types differ, such as `0` and `0.0`.
 
-A default of `min_price: float = 0` comes back from JSON as `0.0`, and an invalidation
-must reach both calls. This module continues where `forms` ends: it takes a plain key
-apart into
+A default of `min_price: float = 0` comes back from JSON as `0.0`. A function can tell
+the two apart, so each has its own result, but an invalidation must reach both. It
+cannot try every equal argument, as ten numbers can be written in a thousand ways. So
+callers record how they write theirs (`aliases`), and it tries only those ways.
+
+This module continues where `forms` ends. It takes a plain key apart into
 
 - the *common key*, which all equal arguments share. It has ints for bools and whole
   floats, floats for the decimals that equal one, sets for frozensets, and dicts for
   their subclasses in `collections`;
-- a form, which says where the key had something else.
+- a form, which has the *style* of each *place* where the key had something else.
 
-These forms are recorded with those of `forms`. Their places begin with "=", so releases
-that do not know them pass over them. Release 0.10 also has the set fields of a frozen
-model in its keys. Its forms for those are applied here, but no new ones are made.
+A caller records `find_equal_form(key)`. An invalidation computes `make_common(key)`,
+and `apply_equal` turns that into the key of each recorded form.
 
 A function should have few forms, however its data varies. So each part of a key has a
 place at three levels, and a form uses the coarsest at which its parts agree:
@@ -19,6 +21,10 @@ place at three levels, and a form uses the coarsest at which its parts agree:
     0   all items of a container share a place
     1   the values of a dict and the items of a tuple have a place each
     2   every part has its own place, but a long list of one type has one for all items
+
+A place begins with "=" and its level, so releases that do not know these forms pass
+over them, and it ends with the tag of its part. Release 0.10 also has the set fields of
+a frozen model in its keys. Its forms for those are applied, but no new ones are made.
 """
 
 from __future__ import annotations
@@ -56,12 +62,21 @@ MAX_EQUAL_FORMS: Final = 32
 MAX_PLACES: Final = 100
 """Calls that need further or larger forms are invalidated only as they are written."""
 
+# The tags that begin the parts of a key; see `keys`.
+_NONE, _FALSE, _TRUE, _INT, _FLOAT, _DECIMAL = b"n", b"F", b"T", b"i", b"f", b"Q"
+_TUPLE, _LIST, _DICT, _SET, _FROZENSET = b"(", b"[", b"{", b"<", b"|"
+_STR, _BYTES, _PAYLOAD, _RECORD = b"s", b"b", b"V", b"R"
+_WHOLE_FLOAT: Final = b"."
+"""No part has this tag, but `list_tags` adds it for a float such as 1.0."""
+_STYLED_TAGS: Final = frozenset(_WHOLE_FLOAT + _FALSE + _TRUE + _FROZENSET + _DECIMAL)
+_UNSTYLED_TAGS: Final = _STR + _BYTES + _NONE
+
 _ROOT: Final[_Places] = "=0", "=1", "=2"
 _AS_IS: Final[Style] = "plain", b""
 _MIXED: Final[Style] = "mixed", b""
 """Marks a place whose parts have their styles at the next level."""
-_FLOAT: Final[Style] = "float", b""
-_DECIMAL: Final[Style] = "decimal", b""
+_AS_FLOAT: Final[Style] = "float", b""
+_AS_DECIMAL: Final[Style] = "decimal", b""
 _DICTS: Final = frozenset(
     encode_key(f"collections:{name}")
     for name in ("Counter", "OrderedDict", "defaultdict")
@@ -69,12 +84,11 @@ _DICTS: Final = frozenset(
 _NEGATIVE_ZERO: Final = encode_key(-0.0)
 _to_decimal: Final = Decimal.from_float  # Unlike the constructor, it sets no flag.
 _SAMPLES: Final = {
-    ord("."): encode_key(1.0),
-    ord("f"): encode_key(0.5),
-    ord("i"): b"i1",
+    ord(_WHOLE_FLOAT): encode_key(1.0),
+    ord(_FLOAT): encode_key(0.5),
+    ord(_INT): encode_key(1),
 }
-_STYLED_TAGS: Final = frozenset(b".FT|Q")
-"""The tags, as `list_tags` returns them, of the parts that may have a style."""
+_BOOLS: Final = {encode_key(0): _FALSE, encode_key(1): _TRUE}
 
 
 class _Part(NamedTuple):
@@ -127,7 +141,7 @@ def extend_equal_forms(known: Iterable[Form], form: Form) -> Form:
 
 def make_common(plain: bytes) -> bytes:
     """Return the common key of a plain key."""
-    if plain[:1] != b"f" and not _may_have_styles(plain):
+    if plain[:1] != _FLOAT and not _may_have_styles(plain):
         return plain
     key, _ = _read_style(plain)
     if key[0] in CONTAINERS:
@@ -153,33 +167,37 @@ def apply_equal(common: bytes, form: Form) -> bytes:
 def _may_have_styles(key: bytes) -> bool:
     tags = list_tags(key)
     return not _STYLED_TAGS.isdisjoint(tags) or (
-        b"R" in tags and b"collections:" in key
+        _RECORD in tags and b"collections:" in key
     )
 
 
 def _collect_parts(key: bytes, places: _Places, parts: list[_Part]) -> None:
-    if key[0] in b"sbn":
+    if key[0] in _UNSTYLED_TAGS:
         return
-    if key[:1] == b"i":
+    if key[:1] == _INT:
         parts.append(_Part(places, "i", _AS_IS))
         return
     tags = list_item_tags(key) if places is not _ROOT else b""
-    if tags and key[:1] == b"[" and not {*b".i"} <= {*tags}:
+    if tags and key[:1] == _LIST and not _mixes_ints_and_whole_floats(tags):
         # One number of each kind stands for all items.
         items = f"{places[0]}.0", f"{places[1]}.0", f"{places[2]}.*"
         for tag in tags:
-            _collect_parts(_SAMPLES.get(tag, b"n"), items, parts)
+            _collect_parts(_SAMPLES.get(tag, _NONE), items, parts)
         return
     common, style = _read_style(key)
-    if common[:1] != b"V":
+    if common[:1] != _PAYLOAD:
         parts.append(_Part(places, chr(common[0]), style))
-    if common[:1] == b"f":
-        parts.append(_Part(places, "i", _FLOAT, is_hint=True))
-    elif common[:1] == b"Q":
-        parts.append(_Part(places, "f", _DECIMAL, is_hint=True))
+    if common[:1] == _FLOAT:
+        parts.append(_Part(places, "i", _AS_FLOAT, is_hint=True))
+    elif common[:1] == _DECIMAL:
+        parts.append(_Part(places, "f", _AS_DECIMAL, is_hint=True))
     elif common[0] in CONTAINERS:
         for each in _list_parts(common, places):
             _collect_parts(*each, parts)
+
+
+def _mixes_ints_and_whole_floats(tags: bytes) -> bool:
+    return _INT in tags and _WHOLE_FLOAT in tags
 
 
 def _summarize(parts: list[_Part], level: int) -> Iterator[tuple[str, Style]]:
@@ -201,14 +219,17 @@ def _list_parts(key: bytes, places: _Places) -> Iterator[tuple[bytes, _Places]]:
     (first, second, third), label = places, ""
     for at, item in enumerate(items):
         steps: tuple[object, object, object] = at, at, at
-        if tag == b"{":  # Pairs are sorted, so a position may differ in an equal key.
-            label = label if at % 2 else _name_key(item)
-            name = f"{at % 2}:{label}"
-            steps = at % 2, at % 2 and name, name
-        elif tag == b"<":
+        if tag == _DICT and at % 2 == 0:
+            label = _name_key(item)  # Its position may differ in an equal dict.
+            steps = 0, 0, f"0:{label}"
+        elif tag == _DICT:  # The value of that key.
+            steps = 1, f"1:{label}", f"1:{label}"
+        elif tag == _SET:
             steps = 0, 0, _name_key(item)
-        elif tag == b"[" or (tag == b"(" and places is not _ROOT):
-            steps = 0, 0 if tag == b"[" else at, at
+        elif tag == _LIST:
+            steps = 0, 0, at
+        elif tag == _TUPLE and places is not _ROOT:
+            steps = 0, at, at
         yield (
             item,
             (f"{first}.{steps[0]}", f"{second}.{steps[1]}", f"{third}.{steps[2]}"),
@@ -216,7 +237,7 @@ def _list_parts(key: bytes, places: _Places) -> Iterator[tuple[bytes, _Places]]:
 
 
 def _name_key(key: bytes) -> str:
-    return xxh32_hexdigest(key if key[:1] == b"s" else make_common(key))
+    return xxh32_hexdigest(key if key[:1] == _STR else make_common(key))
 
 
 def _get_kind(common: bytes) -> str:
@@ -224,49 +245,51 @@ def _get_kind(common: bytes) -> str:
     if not (model := _split_model(common)):
         return chr(common[0])
     # A field that is None has usually not been set.
-    is_none = bytes(each == b"n" for each in split_elements(model[1][1:]))
+    is_none = bytes(each == _NONE for each in split_elements(model[1][1:]))
     return f"V{xxh32_hexdigest(model[0] + is_none)}"
 
 
 def _split_model(key: bytes) -> list[bytes]:
     """Return a frozen model's class, fields, set fields, extra and private values."""
-    if key[:1] == b"V":
+    if key[:1] == _PAYLOAD:
         name, payload = split_elements(key[1:])
-        match split_elements(payload[1:]) if payload[:1] == b"[" else None:
-            case [fields, given, _, _] as state if (
-                fields[:1] == b"{" and given[0] in b"n<"
-            ):
+        match split_elements(payload[1:]) if payload[:1] == _LIST else None:
+            case [fields, given, _, _] as state if fields[:1] == _DICT and given[
+                :1
+            ] in {_NONE, _SET}:
                 return [name, *state]
     return []
 
 
 def _set_given(model: list[bytes], given: bytes) -> bytes:
     name, fields, _, *rest = model
-    return b"V" + join_elements((name, b"[" + join_elements((fields, given, *rest))))
+    return _PAYLOAD + join_elements(
+        (name, _LIST + join_elements((fields, given, *rest)))
+    )
 
 
 def _read_style(key: bytes) -> tuple[bytes, Style]:
     """Return how a part is written, and its common key apart from its items."""
     tag = key[:1]
-    if tag in b"FT":
-        return encode_key(int(tag == b"T")), ("bool", b"")
-    if tag == b"f":
+    if tag in {_FALSE, _TRUE}:
+        return encode_key(int(tag == _TRUE)), ("bool", b"")
+    if tag == _FLOAT:
         (number,) = unpack(">d", key[1:])
         if number.is_integer() and key != _NEGATIVE_ZERO:
-            return encode_key(int(number)), _FLOAT
-    elif tag == b"Q":
+            return encode_key(int(number)), _AS_FLOAT
+    elif tag == _DECIMAL:
         exact: Any = decode_key(key)
         if exact.is_finite() and _to_decimal(float(exact)) == exact:
-            return encode_key(float(exact)), _DECIMAL
-    elif tag == b"|":
-        return b"<" + key[1:], ("frozenset", b"")
-    elif tag == b"R" and (items := split_elements(key[1:]))[0] in _DICTS:
+            return encode_key(float(exact)), _AS_DECIMAL
+    elif tag == _FROZENSET:
+        return _SET + key[1:], ("frozenset", b"")
+    elif tag == _RECORD and (items := split_elements(key[1:]))[0] in _DICTS:
         content, rest = split_elements(items[1][1:])
         order = b""
-        if content[:1] == b"[":  # An OrderedDict has a list of pairs.
+        if content[:1] == _LIST:  # An OrderedDict has a list of pairs.
             pairs = [pair[1:] for pair in split_elements(content[1:])]
             ranks = {pair: b" %d" % at for at, pair in enumerate(sorted(pairs))}
-            content = b"{" + b"".join(ranks)
+            content = _DICT + b"".join(ranks)
             order = b"order" + b"".join(ranks[pair] for pair in pairs)
         return content, ("subclass", join_elements((items[0], rest, order)))
     return key, _AS_IS
@@ -275,9 +298,9 @@ def _read_style(key: bytes) -> tuple[bytes, Style]:
 def _write_style(key: bytes, name: str, argument: bytes) -> bytes:
     """Undo `_read_style`. A value that the style cannot express stays as it is."""
     if name == "bool":
-        return {b"i0": b"F", b"i1": b"T"}.get(key, key)
+        return _BOOLS.get(key, key)
     if name == "frozenset":
-        return b"|" + key[1:]
+        return _FROZENSET + key[1:]
     if name == "given":
         return _set_given(_split_model(key), argument)
     if name == "subclass":
@@ -295,6 +318,6 @@ def _write_subclass(key: bytes, name: bytes, rest: bytes, order: bytes) -> bytes
         items, ranks = split_elements(key[1:]), [*map(int, order.split()[1:])]
         if len(items) != 2 * len(ranks):
             return key
-        pairs = (b"(" + join_elements(items[2 * at : 2 * at + 2]) for at in ranks)
-        key = b"[" + join_elements(pairs)
-    return b"R" + join_elements((name, b"(" + join_elements((key, rest))))
+        pairs = (_TUPLE + join_elements(items[2 * at : 2 * at + 2]) for at in ranks)
+        key = _LIST + join_elements(pairs)
+    return _RECORD + join_elements((name, _TUPLE + join_elements((key, rest))))
