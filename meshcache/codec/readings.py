@@ -2,8 +2,16 @@
 
 A `__cache_key__` is the application's code, and calling it can have effects: after a
 commit, an ORM loads the row again and begins a transaction. So a call asks each object
-once, and every later step of that call uses the remembered answer. It asks again only
-if the object may have changed, and its attributes do not show that it has expired.
+once, and every later step of that call uses the remembered answer, its *token*.
+
+But an object that changes during the load must not leave a result under its old key.
+So before the load, `close` notes the attributes of each object and of its nearest
+parts, without running any of their code. Afterwards, an object has one of three states:
+
+    unchanged   every attribute is the same object as before; its token stands
+    changed     one differs, or there are too many to watch; it is asked again
+    expired     one has vanished, as after a commit; asking would load the row, so it is
+                asked only if an attribute that its `__cache_key__` names has changed
 """
 
 from __future__ import annotations
@@ -13,7 +21,7 @@ from contextlib import suppress
 from functools import cached_property, lru_cache
 from operator import is_
 from types import FunctionType, MemberDescriptorType, ModuleType
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache.model import MISSING
 
@@ -26,6 +34,13 @@ _CONTAINERS: Final = frozenset({dict, list, set})
 _CODE: Final = type, ModuleType, FunctionType
 
 _State: TypeAlias = dict[object, object]
+
+
+class _Parts(NamedTuple):
+    """An object and its nearest parts, each with its state. The object comes first."""
+
+    states: list[tuple[object, _State]]
+    is_complete: bool
 
 
 @final
@@ -41,7 +56,7 @@ class Reading(dict[int, tuple[object, object]]):
     """
 
     has_content = is_plain = has_unset_fields = is_former = False
-    _watched: list[tuple[object, object, list[tuple[object, _State]]]] | None = None
+    _watched: list[tuple[object, object, _Parts]] | None = None
 
     def add(self, value: object, token: object) -> Reading:
         """Remember the result of a `__cache_key__`, unless that is MISSING."""
@@ -73,14 +88,9 @@ class Reading(dict[int, tuple[object, object]]):
             ]
 
     def list_changed(self) -> Iterator[tuple[object, object]]:
-        """Yield each object that has changed since `close`, with its encoded token.
-
-        That includes one with more parts or items than are watched. But one that has
-        lost an attribute, as an expired row has, is asked again only if an attribute
-        that its `__cache_key__` names has another value.
-        """
-        for value, token, parts in self._watched or ():
-            has_changed, has_expired = len(parts) >= MAX_WATCHED, False
+        """Yield each object that must be asked again, with its encoded token."""
+        for value, token, (parts, is_complete) in self._watched or ():
+            has_changed, has_expired = not is_complete, False
             for part, before in parts:
                 is_container = type(part) in _CONTAINERS
                 if is_container and has_changed:
@@ -117,20 +127,19 @@ def _has_unread_items(part: Any) -> bool:
     return hasattr(cls, "__setitem__") or issubclass(cls, set)
 
 
-def _read_parts(value: object) -> list[tuple[object, _State]]:
-    """Return an object and its nearest parts, each with its state."""
+def _read_parts(value: object) -> _Parts:
     parts, seen = [(value, _read_state(value))], {id(value)}
     for _, state in parts:
         for item in state.values():
-            if type(type(item)).__hash__ is None:  # It counts as too much to watch.
-                return parts[:1] * MAX_WATCHED
+            if type(type(item)).__hash__ is None:  # No table can have its class.
+                return _Parts(parts[:1], is_complete=False)
             if type(item) not in _SCALARS and id(item) not in seen:
                 seen.add(id(item))
                 if not issubclass(type(item), _CODE):
                     parts.append((item, _read_state(item)))
                 if len(parts) == MAX_WATCHED:
-                    return parts
-    return parts
+                    return _Parts(parts, is_complete=False)
+    return _Parts(parts, is_complete=True)
 
 
 def _read_state(value: Any) -> _State:
