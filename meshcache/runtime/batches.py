@@ -20,7 +20,8 @@ from meshcache.store.store import TAG_BATCH
 from meshcache.threads import is_patched
 
 CALLS_PER_RECORD: Final = 4
-"""More would fill the filter of a record's closure, which then stops other loads."""
+"""While tags are being invalidated, a small filter keeps their loads from being stored.
+With more calls in one record, it would also match unrelated loads."""
 
 
 @final

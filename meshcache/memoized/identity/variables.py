@@ -12,7 +12,8 @@ PER_WORKER: Final = {
     *("HOSTNAME", "POD_NAME", "POD_IP", "NODE_NAME", "DYNO", "PORT"),
     *("WORKER", "WORKER_ID", "WORKER_NAME", "RUN_MAIN"),
 }
-"""These count where a function reads them, but not as part of a release or object."""
+"""Variables that usually differ between workers. One changes a function's identity only
+if that function reads it."""
 _UNRELATED: Final = PER_WORKER | {"HOME", "PATH", "PWD", "SHELL", "TERM", "USER"}
 _OWN_PREFIXES: Final = "MESHCACHE_", "PYTHON", "PYTEST_"
 _UPPER_CASE: Final = re.compile(r"[A-Z][A-Z0-9_]+")
