@@ -98,7 +98,6 @@ class Aliases:
         self._region = region
         self._binder = binder
         self._memory = _Memory(b"")
-        self._has_warned = False
         _instances.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -281,15 +280,13 @@ class Aliases:
         return FORMER + strip_variant(self._region.prefix) + encoded
 
     def _warn_of_clearing(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "invalidating a call of %s removes all of its results, because its "
-                "enums, decimals, time zones, numpy scalars or classes are written in "
-                "more ways than this process can list; convert them with key= and "
-                "raise version=",
-                self._region.name,
-            )
+        _log.warn_once(
+            "invalidating a call of %s removes all of its results, because its "
+            "enums, decimals, time zones, numpy scalars or classes are written in "
+            "more ways than this process can list; convert them with key= and "
+            "raise version=",
+            self._region.name,
+        )
 
     # --- the record --------------------------------------------------------------
 

@@ -14,7 +14,6 @@ from meshcache import KeyRefused, SerializationError
 from meshcache.codec.keys import encode_argument
 from meshcache.codec.values import MsgpackCodec
 from meshcache.config.floors import FLOORS, check_floors
-from meshcache.config.notices import log_notice
 
 
 def install(monkeypatch, name, version):
@@ -67,7 +66,6 @@ def test_an_integration_warns_of_an_old_library(monkeypatch, caplog, ours, their
     library = pytest.importorskip(theirs)
     spec = importlib.import_module(f"meshcache.integrations.{ours}").__spec__
     monkeypatch.setitem(vars(library), "__version__", "0.1")
-    log_notice.cache_clear()
     imports = Path(spec.origin).read_text().partition("\n__all__")[0]
 
     exec(imports, {})
