@@ -30,14 +30,20 @@ from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
 from meshcache.codec.equality import MAX_EQUAL_FORMS, extend_equal_forms, list_own_forms
-from meshcache.codec.forms import PLAIN_FORM, Form, TooManyKeys
+from meshcache.codec.forms import PLAIN_FORM, Form, TooManyKeys, split_key
 from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import VARIANT, VARIANT_BYTES, strip_variant
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
 from meshcache.memoized.arguments import Binder, Signature
-from meshcache.memoized.usage import Usage, decode_usage, find_forms, get_place
+from meshcache.memoized.usage import (
+    Usage,
+    decode_usage,
+    find_forms,
+    get_place,
+    has_room_for_classes,
+)
 from meshcache.operations.invalidations import clear
 from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.region import Region, list_stored_keys, open_internal_region
@@ -232,11 +238,8 @@ class Aliases:
             self._warn_of_clearing()
             yield from clear(region, runtime)
             return True
-        if len(known.forms) >= MAX_EQUAL_FORMS <= len(list_own_forms(known.forms)):
-            log_notice(
-                f"the arguments of {region.label} mix ints, floats and bools in too "
-                "many ways to record; pass invalidate the same types as the call had"
-            )
+        if known.forms or b"Y" in keys[0]:  # That is the tag of a class.
+            self._warn_of_unrecorded(keys[0], known)
         if aliases:
             yield from delete_many(region, runtime, aliases)
         if memory.stored is None:
@@ -278,6 +281,20 @@ class Aliases:
     def mark_former(self, encoded: bytes) -> bytes:
         """Return the key to pass after a call's own, if `encode_former` differs."""
         return FORMER + strip_variant(self._region.prefix) + encoded
+
+    def _warn_of_unrecorded(self, key: bytes, known: Usage) -> None:
+        label, encoded = self._region.label, strip_variant(key).partition(b"\0")[2]
+        if len(list_own_forms(known.forms)) >= MAX_EQUAL_FORMS:
+            log_notice(
+                f"the arguments of {label} mix ints, floats and bools in too many ways "
+                "to record; pass invalidate the same types as the call had"
+            )
+        _, form = split_key(encoded, get_place(self._signature))
+        if not has_room_for_classes(form, known.forms):
+            log_notice(
+                f"{label} gets too many generated classes to record; pass invalidate "
+                "a class with the same definition as the call had"
+            )
 
     def _warn_of_clearing(self) -> None:
         _log.warn_once(

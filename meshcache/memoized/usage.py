@@ -86,8 +86,9 @@ class Usage(NamedTuple):
         for other in self.signatures:
             if signature is not None and other != signature:
                 keys.update(_rebind(key, signature, other))
-        plains = {split_key(each, place)[0] for each in keys}
-        if b"Y" in key:
+        splits = [split_key(each, place) for each in keys]
+        plains = {plain for plain, _ in splits}
+        if any(count_class_keys(form) for _, form in splits):
             plains |= {split_key(each, place, keeps_schemas=True)[0] for each in keys}
         forms = [form for form in self.forms if not is_equal_form(form)]
         for plain in plains:
@@ -136,10 +137,16 @@ def find_forms(key: bytes, place: str, *known: Collection[Form]) -> tuple[Form, 
     The first has the definitions of schemas if they fit beside the *known* forms.
     """
     plain, form = split_key(key, place)
-    is_new = form and count_class_keys(form) and not any(form in each for each in known)
-    if is_new and sum(map(count_class_keys, chain([form], *known))) > MAX_CLASS_KEYS:
+    if form and not has_room_for_classes(form, *known):
         plain, form = split_key(key, place, keeps_schemas=True)
     return form, find_equal_form(plain)
+
+
+def has_room_for_classes(form: Form, *known: Collection[Form]) -> bool:
+    """Return whether the definitions in *form* are among the *known* ones, or fit."""
+    if not count_class_keys(form) or any(form in each for each in known):
+        return True
+    return sum(map(count_class_keys, chain([form], *known))) <= MAX_CLASS_KEYS
 
 
 def get_place(signature: Signature | None) -> str:

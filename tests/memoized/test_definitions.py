@@ -515,7 +515,8 @@ def test_schemas_for_each_request_do_not_cost_other_results(cache, caplog, count
         cached.peek(3, make(1)),
         cached.peek(Decimal("1.50"), make(298)),
     ]
-    assert [] == caplog.messages
+    (warning,) = caplog.messages
+    assert "a class with the same definition" in warning
 
 
 def test_a_global_class_is_invalidated_by_name_beside_any_schemas(cache, monkeypatch):
