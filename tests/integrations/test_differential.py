@@ -291,20 +291,27 @@ def test_django_backend_matches_redis(world, backend, monkeypatch):
 
 # --- Flask-Caching ---------------------------------------------------------------
 
+HAS_PREFIX_FUNCTIONS = hasattr(
+    pytest.importorskip("cachelib").RedisCache, "_get_prefix"
+)
+
 
 def list_flask_settings(port, tenant):
     server = {"CACHE_REDIS_HOST": "127.0.0.1", "CACHE_REDIS_PORT": port}
     url = f"redis://127.0.0.1:{port}"
-    return [
+    options = {"protocol": 2} if pytest.importorskip("redis").VERSION >= (5,) else {}
+    settings = [
         server,
         {"CACHE_REDIS_URL": f"{url}/0", "CACHE_DEFAULT_TIMEOUT": 0},
         server | {"CACHE_KEY_PREFIX": "shop_", "CACHE_DEFAULT_TIMEOUT": 1500},
-        server | {"CACHE_KEY_PREFIX": "é |" * 99, "CACHE_OPTIONS": {"protocol": 2}},
-        server | {"CACHE_KEY_PREFIX": lambda: tenant[0]},
+        server | {"CACHE_KEY_PREFIX": "é |" * 99, "CACHE_OPTIONS": options},
         server | {"CACHE_REDIS_DB": 1},
         {"CACHE_REDIS_URL": f"{url}/1", "CACHE_OPTIONS": {"socket_timeout": 30}},
         server | {"CACHE_REDIS_DB": 2, "CACHE_KEY_PREFIX": ""},
     ]
+    if HAS_PREFIX_FUNCTIONS:
+        settings.insert(4, server | {"CACHE_KEY_PREFIX": lambda: tenant[0]})
+    return settings
 
 
 class Site:

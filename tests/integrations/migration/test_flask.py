@@ -19,6 +19,7 @@ from flask_caching.backends import RedisCache
 from meshcache import ConfigError
 from meshcache.integrations.migration.monitor import stop_monitors
 from tests.integrations.test_differential import (
+    HAS_PREFIX_FUNCTIONS,
     TENANTS,
     Site,
     make_flask_operation,
@@ -67,7 +68,7 @@ def run(site, command, *arguments, fails=False):
 )
 def test_neighbouring_stages_answer_as_redis_alone(describe, stages):
     rng, tenant = random.Random(1), [TENANTS[0]]
-    prefix = {"CACHE_KEY_PREFIX": lambda: tenant[0]}
+    prefix = {"CACHE_KEY_PREFIX": lambda: tenant[0]} if HAS_PREFIX_FUNCTIONS else {}
     oracle = Site(describe("redis", 1) | prefix)
     sites = [Site(describe(stage) | prefix) for stage in stages]
 
@@ -75,7 +76,7 @@ def test_neighbouring_stages_answer_as_redis_alone(describe, stages):
         name, operation = make_flask_operation(rng, tenant)
         found = run_operation(operation, rng.choice(sites))
         assert run_operation(operation, oracle) == found, (step, name)
-    if stages[0] == "redis-first":
+    if stages[0] == "redis-first" and prefix:
         assert "--prefix" in run(sites[0], "sync", "--check", fails=True)
         run(sites[0], "sync", "--check", *(f"--prefix={each}" for each in TENANTS))
 
@@ -91,13 +92,16 @@ def test_an_application_goes_in_and_back(describe, raw, more):
     stages = ["redis", "shadow", "redis-first", "mesh-first", "meshcache"]
     raw.set(foreign := more.get("CACHE_KEY_PREFIX", "flask_cache_") + "lock", "token")
     raw.set("sx_count", 1)
+    key = int if HAS_PREFIX_FUNCTIONS else str  # The oldest cachelib takes only text.
 
     for step, stage in enumerate(stages + stages[-2::-1]):
         stop_monitors()
         site = Site(describe(stage) | more)
-        assert [[n] for n in range(step)] == [site.cache.get(n) for n in range(step)]
+        assert [[n] for n in range(step)] == [
+            site.cache.get(key(n)) for n in range(step)
+        ]
         assert step + 1 == site.backend.inc("steps")
-        site.cache.set(step, [step])
+        site.cache.set(key(step), [step])
         if step in {2, 5}:
             run(site, "sync")
         if stage not in {"redis", "meshcache"}:
