@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import partial
+from importlib.metadata import version
 
 import pytest
 
@@ -291,9 +292,7 @@ def test_django_backend_matches_redis(world, backend, monkeypatch):
 
 # --- Flask-Caching ---------------------------------------------------------------
 
-HAS_PREFIX_FUNCTIONS = hasattr(
-    pytest.importorskip("cachelib").RedisCache, "_get_prefix"
-)
+HAS_PREFIX_FUNCTIONS = version("cachelib") != "0.9.0"  # The lowest that we support.
 
 
 def list_flask_settings(port, tenant):
