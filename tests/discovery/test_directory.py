@@ -4,6 +4,7 @@ A lock belongs to the open file, so two directories here are as apart as two pro
 `die` drops a lock as the kernel does when it ends a process.
 """
 
+import errno
 import json
 import os
 import resource
@@ -473,7 +474,7 @@ def test_descriptor_exhaustion_is_not_reported_as_a_death(make, place):
     # One number is left: enough to list the directory and for one of two siblings.
     resource.setrlimit(resource.RLIMIT_NOFILE, (spare + 1, hard))
     try:
-        with pytest.raises(OSError, match="Too many open files"):
+        with pytest.raises(OSError, match=os.strerror(errno.EMFILE)):
             one.scan()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
