@@ -1,4 +1,4 @@
-"""Compiles `meshcache.native` while the package is built, where there is a compiler.
+"""Compiles `meshcache.native`, and adapts the README to PyPI, during a build.
 
 The extension is optional: without a compiler or Python's headers, the build warns and
 produces a pure Python package. `MESHCACHE_NATIVE=no` skips the extension, and
@@ -8,6 +8,7 @@ produces a pure Python package. `MESHCACHE_NATIVE=no` skips the extension, and
 from __future__ import annotations
 
 import os
+import re
 import sys
 import sysconfig
 from hashlib import sha256
@@ -16,10 +17,43 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 FOLDER = Path("meshcache", "native")
 NAME = "meshcache.native._native"
 REFUSALS = {"0", "no", "false", "off"}
+
+
+class ReadmeHook(MetadataHookInterface):
+    """Fills in the description and the links of the package's page."""
+
+    PLUGIN_NAME = "custom"
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        """Set `readme` and `urls`. Without a `repository`, the README is unchanged."""
+        text = Path(self.root, "README.md").read_text(encoding="utf-8")
+        metadata["urls"] = {}
+        if repository := self.config["repository"].rstrip("/"):
+            tag = f"v{metadata['version']}"
+            text = adapt_readme(text, repository, tag)
+            metadata["urls"] = {
+                "Source": repository,
+                "Issues": f"{repository}/issues",
+                "Changelog": f"{repository}/blob/{tag}/docs/changelog.md",
+            }
+        metadata["readme"] = {"content-type": "text/markdown", "text": text}
+
+
+def adapt_readme(text: str, repository: str, tag: str) -> str:
+    """Return the README with absolute links, and commands that install from PyPI."""
+
+    def make_absolute(link: re.Match[str]) -> str:
+        view = "raw" if link["image"] else "blob"
+        return f"{link[0]}{repository}/{view}/{tag}/"
+
+    text = re.sub(r"(?P<image>!?)\[[^][]*\]\((?!#|\w+:)", make_absolute, text)
+    text = re.sub(r"Install it from a checkout.*", "Install it with pip:", text)
+    return re.sub(r"'\.\[(cli|demo)\]'", r"'meshcache[\1]'", text)
 
 
 class NativeHook(BuildHookInterface):
