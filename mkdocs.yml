@@ -51,9 +51,11 @@ nav:
       - guides/redis-clients.md
   - Running it:
       - guides/deploy.md
+      - guides/servers.md
       - guides/systemd.md
       - guides/kubernetes.md
       - guides/memory.md
+      - guides/operations.md
       - guides/monitoring.md
       - guides/troubleshooting.md
   - What to expect:
@@ -81,6 +83,7 @@ nav:
       - reference/cli.md
       - reference/metrics.md
       - reference/platforms.md
+      - reference/process.md
       - reference/upgrading.md
   - Internals:
       - internals/contributing.md
@@ -92,6 +95,9 @@ nav:
       - internals/store.md
       - internals/memoization.md
       - internals/benchmarks.md
+      - internals/checks.md
+      - internals/oracles.md
+      - internals/releasing.md
       - internals/simulator.md
       - internals/wire.md
       - internals/glossary.md

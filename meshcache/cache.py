@@ -184,9 +184,8 @@ class Cache:
             one background refresh runs.
         stale_if_error: seconds after the TTL during which it is served if a load fails.
         early: how eagerly a popular value is refreshed before it expires, at random and
-            according to its load time. 0 is off, and 1 is the default of XFetch
-            (Vattani, Chierichetti and Lowenstein, VLDB 8(8), 2015). It has no effect on
-            loads of under a millisecond, or on values from `set`.
+            according to its load time. 0 is off, and 1 suits most caches. It has no
+            effect on loads of under a millisecond, or on values from `set`.
         soft_timeout: seconds to wait for a load before serving a `stale_if_error`
             value. The load continues. None waits until it finishes.
         wait_timeout: seconds to wait for another caller's load before running the

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator
 from enum import Enum
 from functools import cache
+from operator import attrgetter
 from os.path import relpath
 from pathlib import Path
 from pkgutil import resolve_name
@@ -37,7 +38,7 @@ INTERNAL = {
     *("after_fork_in_child", "attach", "await_successor", "catch_up", "copy_with"),
     *("count_anew", "find_store_folder", "register", "renew", "start_lazily"),
     *("stop_at_exit", "Node.release", "waits_for_backups", "reports_health"),
-    *("dates_backlogs", "starts_with_worker", "backs_up_loads"),
+    *("dates_backlogs", "starts_with_worker", "backs_up_loads", "Node.table"),
 }
 """Methods that only meshcache calls. They keep working, because they were released."""
 
@@ -61,6 +62,19 @@ MEMOIZE_DEFAULTS = {
     "typed": "True",
 }
 """The defaults of a memoized function's options, as far as they can be written."""
+
+CACHE_DEFAULTS = {
+    **dict.fromkeys(("near_ttl", "compress", "soft_timeout", "wait_timeout"), "None"),
+    **dict.fromkeys(("outage_timeout", "reserve"), "None"),
+    **dict.fromkeys(("stale", "stale_if_error", "early", "audit"), "0"),
+    **dict.fromkeys(("wait_for_readers", "wait_for_backup"), "True"),
+    "ttl": "300",
+    "jitter": "0.1",
+    "codec": '"msgpack"',
+    "none_ttl": "UNSET",
+    "on_unreachable": '"raise"',
+}
+"""The same for a cache. No value stands for the default of `copy`."""
 
 ADAPTERS = {
     "meshcache.integrations.asgi": ["ResponseCache", "cached", "lifespan"],
@@ -177,7 +191,7 @@ def format_signature(name: str, node: Function) -> str:
     if node.name == "__init__":
         start, end = f"class {name}(", ")"
     options = list_options(node.args.kwarg) if name in WITH_OPTIONS else []
-    defaults = MEMOIZE_DEFAULTS if "memoize" in name else {}
+    defaults = MEMOIZE_DEFAULTS if "memoize" in name else CACHE_DEFAULTS
     options = [f"{o} = {defaults.get(o.partition(':')[0], '...')}" for o in options]
     parameters = [
         each.replace("STOP_TIMEOUT", str(STOP_TIMEOUT)).replace("'", '"')
@@ -210,7 +224,8 @@ def describe(path: str, level: str) -> Iterator[str]:
         yield format_code(format_signature(path, members["__init__"]))
     else:
         fields = [] if module in ADAPTERS else list_fields(body)
-        yield format_code("\n    ".join([f"class {path}", *fields]))
+        shown = path if module in STABLE else name
+        yield format_code("\n    ".join([f"class {shown}", *fields]))
     yield (text := format_docstring(node))
     if issubclass(thing, Enum) and "Attributes:" not in text:
         yield f"It has {', '.join(f'`{each}`' for each in thing.__members__)}."
@@ -254,7 +269,9 @@ def tabulate_errors() -> Iterator[str]:
 
 def tabulate_stable_names() -> Iterator[str]:
     yield "| module | names |\n|---|---|"
-    for module, names in STABLE.items():
+    # The simulator's names keep working too, but applications have no use for them.
+    advertised = STABLE | {"meshcache.testing": ["isolated", "time_travel"]}
+    for module, names in advertised.items():
         yield f"| `{module}` | {', '.join(f'`{name}`' for name in names)} |"
 
 
@@ -313,6 +330,18 @@ def test_the_printed_defaults_of_memoize_are_those_that_apply():
 
     assert settings_of({}, cache, meshcache.UNSET) == settings_of(
         options, cache, meshcache.UNSET
+    )
+
+
+def test_the_printed_defaults_of_a_cache_are_those_that_apply():
+    scope = {"UNSET": meshcache.UNSET}
+    options = {name: eval(text, scope) for name, text in CACHE_DEFAULTS.items()}
+    names = "ttl", "near_ttl", "jitter", "codec", "compression", "freshness", "none_ttl"
+    names += "lenient", "waits_for_backup", "waits_for_readers", "outage_timeout"
+    read = attrgetter(*names)
+
+    assert read(meshcache.Cache("a").region) == read(
+        meshcache.Cache("a", **options).region
     )
 
 

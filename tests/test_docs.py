@@ -25,6 +25,7 @@ DOCUMENTS = [
     ROOT / "README.md",
     *sorted(DOCS.rglob("*.md")),
     *sorted((ROOT / "demos").rglob("*.md")),
+    *sorted((ROOT / ".github").glob("*.md")),
 ]
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 OUTPUT = re.compile(r"^ *print\(.*\)  # (.*)$|  # prints: (.*)$", re.MULTILINE)
@@ -111,6 +112,19 @@ def test_the_command_line_accepts_the_commands_that_are_shown():
         _, name, *arguments = shlex.split(line, comments=True)
         if name != "--version" and "--help" not in arguments:
             main.commands[name].make_context(name, arguments, parent)
+
+
+def test_a_variable_that_is_pasted_into_a_shell_reaches_its_programs():
+    unexported = re.compile(r"(MESHCACHE_\w+=\S+ *)+(#.*)?")
+
+    assert [] == [*filter(unexported.fullmatch, list_shell_lines())]
+
+
+def test_no_page_prints_a_secret_or_a_password():
+    text = "\n".join(path.read_text() for path in DOCUMENTS)
+    values = re.findall(r"MESHCACHE_\w*(?:SECRETS?|PASSWORD)(?:=|: )(.*)", text)
+
+    assert {'"$(openssl rand -hex 32)"'} == set(values)
 
 
 def test_the_variables_that_are_shown_are_settings():

@@ -299,7 +299,8 @@ class Config(Deprecated):
         high=4096,
         none="all of /dev/shm, /tmp and $XDG_RUNTIME_DIR",
         meaning="The directory in which the processes of a host find each other.",
-        choose="Set it, for all processes alike, where they share none of those.",
+        choose="Set it if your processes share no /dev/shm, as in separate containers. "
+        "Create the directory first.",
     )
     host_lane: bool = flag(
         default=True,
@@ -344,8 +345,8 @@ class Config(Deprecated):
         none="no limit",
         none_word="never",
         meaning="With replicas=1, how long a host refuses incr, add, touch and locks "
-        "after it has lost all others at once. It then serves alone. It does not "
-        "refuse at all if the others are one host, or share another zone or machine.",
+        "after it has lost all others at once. It then serves alone. In some clusters it "
+        "serves at once; see docs/guarantees.md#a-host-that-is-cut-off.",
         choose="With `never`, it refuses for as long as it is cut off, which keeps "
         "counters and locks exact. But the last host to survive then refuses logins "
         "until another joins.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from inspect import get_annotations
@@ -35,8 +36,8 @@ _INTRODUCTION: Final = """\
 <!-- Made by `python -m meshcache.config > docs/reference/settings.md`. -->
 
 ```sh
-MESHCACHE_CLUSTER=shop-production
-MESHCACHE_MAX_BYTES=256MB
+export MESHCACHE_CLUSTER=shop-production
+export MESHCACHE_MAX_BYTES=256MB
 ```
 
 Each setting is an environment variable, and a keyword of `meshcache.start()` and
@@ -97,6 +98,7 @@ def _render_table(names: Iterable[str], *, has_advice: bool) -> Iterator[str]:
     for name in names:
         setting = Setting.of(Config.__dataclass_fields__[name])
         text = f"{setting.meaning} {setting.choose}" if has_advice else setting.meaning
+        text = re.sub(r"docs/((\w+)\.md#[\w-]+)", r"[the \2](../\1)", text)
         text = f"`MESHCACHE_{name.upper()}`<br>{text}"
         yield f"| `{name}` | {default(name)} | {setting.bound} | {text} |"
     yield ""
