@@ -345,8 +345,8 @@ class Config(Deprecated):
         none="no limit",
         none_word="never",
         meaning="With replicas=1, how long a host refuses incr, add, touch and locks "
-        "after it has lost all others at once. It then serves alone. In some clusters it "
-        "serves at once; see docs/guarantees.md#a-host-that-is-cut-off.",
+        "after it has lost all others at once. It then serves alone. In some clusters "
+        "it serves at once; see docs/guarantees.md#a-host-that-is-cut-off.",
         choose="With `never`, it refuses for as long as it is cut off, which keeps "
         "counters and locks exact. But the last host to survive then refuses logins "
         "until another joins.",

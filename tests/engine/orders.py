@@ -23,8 +23,8 @@ Every host reads all keys while it runs, and changes some when it starts. A run 
 - on a call that still waits a second after all such hosts are back. One whose seeds
   all refuse is back after `request_timeout`, in which other hosts may find it;
 - on a host that still waits when 15 s have passed since its own start;
-- if in the end a key is missing that no absent host has. There is one exception, which
-  docs/guides/operations.md warns of: a host that is still away when a job has waited for it
+- if in the end a key is missing that no absent host has. There is one exception (see
+  docs/internals/recovery.md): a host that is still away when a job has waited for it
   in vain, and has left, may discard its entries. It cannot ask that job what it missed.
 """
 
