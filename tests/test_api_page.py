@@ -336,13 +336,11 @@ def test_the_printed_defaults_of_memoize_are_those_that_apply():
 def test_the_printed_defaults_of_a_cache_are_those_that_apply():
     scope = {"UNSET": meshcache.UNSET}
     options = {name: eval(text, scope) for name, text in CACHE_DEFAULTS.items()}
-    names = "ttl", "near_ttl", "jitter", "codec", "compression", "freshness", "none_ttl"
-    names += "lenient", "waits_for_backup", "waits_for_readers", "outage_timeout"
-    read = attrgetter(*names)
+    names = "ttl", "near_ttl", "jitter", "codec", "compression", "freshness", "lenient"
+    names += "waits_for_backup", "waits_for_readers", "outage_timeout"
+    read = attrgetter("_none_ttl", *(f"region.{name}" for name in names))
 
-    assert read(meshcache.Cache("a").region) == read(
-        meshcache.Cache("a", **options).region
-    )
+    assert read(meshcache.Cache("a")) == read(meshcache.Cache("a", **options))
 
 
 if __name__ == "__main__":
