@@ -59,8 +59,9 @@ class Shell:
         file.write_text(start if text in start else start + text)
 
     def export(self, command: str) -> None:
-        words = self.replace_ports(command).split()[1:]
-        self.env.update(word.split("=", 1) for word in words)
+        """Keep the variables, with their values as the shell expands them."""
+        lines = self.run(command.replace("export", r"printf '%s\n'", 1)).splitlines()
+        self.env.update(line.split("=", 1) for line in lines)
 
     def start_server(self, command: str) -> None:
         command = command.removesuffix(" &")
