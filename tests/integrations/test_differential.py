@@ -292,7 +292,10 @@ def test_django_backend_matches_redis(world, backend, monkeypatch):
 
 # --- Flask-Caching ---------------------------------------------------------------
 
-HAS_PREFIX_FUNCTIONS = version("cachelib") != "0.9.0"  # The lowest that we support.
+IS_RECENT = version("cachelib") != "0.9.0"
+"""The Redis backend of our lowest cachelib takes only text for keys and prefixes, and
+only numbers for timeouts. It cannot count on from a `set`, and its `delete_many` stops
+at a missing key."""
 
 
 def list_flask_settings(port, tenant):
@@ -308,7 +311,7 @@ def list_flask_settings(port, tenant):
         {"CACHE_REDIS_URL": f"{url}/1", "CACHE_OPTIONS": {"socket_timeout": 30}},
         server | {"CACHE_REDIS_DB": 2, "CACHE_KEY_PREFIX": ""},
     ]
-    if HAS_PREFIX_FUNCTIONS:
+    if IS_RECENT:
         settings.insert(4, server | {"CACHE_KEY_PREFIX": lambda: tenant[0]})
     return settings
 
@@ -339,13 +342,14 @@ class Site:
 
 
 def make_flask_operation(rng, tenant):
-    key, value = rng.choice([*KEYS, "7"]), rng.choice(VALUES)
-    keys = rng.sample(KEYS, 3)
+    known = KEYS if IS_RECENT else [*map(str, KEYS)]
+    key, value = rng.choice([*known, "7"]), rng.choice(VALUES)
+    keys, long = rng.sample(known, 3), timedelta(seconds=2500) if IS_RECENT else 2500
     # Intended: Redis raises for other negative timeouts, and we store nothing.
-    timeout = rng.choice([None, None, 0, -1, 500, timedelta(seconds=2500), 10**10])
+    timeout = rng.choice([None, None, 0, -1, 500, long, 10**10])
     values = {each: rng.choice(VALUES) for each in keys[: rng.randrange(4)]}
     number, delta = rng.randrange(9), rng.choice([1, 5, -2])
-    tenant[0] = rng.choice(TENANTS)
+    tenant[0], counter = rng.choice(TENANTS), key if IS_RECENT else "counter"
     operations = {
         "set": lambda s: s.cache.set(key, value, timeout),
         "set a number": lambda s: s.cache.set(key, number, timeout),
@@ -356,12 +360,14 @@ def make_flask_operation(rng, tenant):
         "get_dict": lambda s: s.cache.get_dict(*keys),
         "delete": lambda s: s.cache.delete(key),
         "delete_many": lambda s: s.cache.delete_many(*values),
-        "inc": lambda s: s.cache.cache.inc(key, delta),
-        "dec": lambda s: s.cache.cache.dec(key, delta),
+        "inc": lambda s: s.cache.cache.inc(counter, delta),
+        "dec": lambda s: s.cache.cache.dec(counter, delta),
         "view": lambda s: s.app.test_client().get(f"/page{key}").text,
         "memoize": lambda s: s.function(delta),
         "delete one result": lambda s: s.cache.delete_memoized(s.function, delta),
     }
+    if not IS_RECENT:
+        del operations["delete_many"]
     if rng.random() < 0.02:
         operations = {
             # Intended: on Redis, clearing an empty cache returns False.

@@ -19,7 +19,7 @@ from flask_caching.backends import RedisCache
 from meshcache import ConfigError
 from meshcache.integrations.migration.monitor import stop_monitors
 from tests.integrations.test_differential import (
-    HAS_PREFIX_FUNCTIONS,
+    IS_RECENT,
     TENANTS,
     Site,
     make_flask_operation,
@@ -68,7 +68,7 @@ def run(site, command, *arguments, fails=False):
 )
 def test_neighbouring_stages_answer_as_redis_alone(describe, stages):
     rng, tenant = random.Random(1), [TENANTS[0]]
-    prefix = {"CACHE_KEY_PREFIX": lambda: tenant[0]} if HAS_PREFIX_FUNCTIONS else {}
+    prefix = {"CACHE_KEY_PREFIX": lambda: tenant[0]} if IS_RECENT else {}
     oracle = Site(describe("redis", 1) | prefix)
     sites = [Site(describe(stage) | prefix) for stage in stages]
 
@@ -92,7 +92,7 @@ def test_an_application_goes_in_and_back(describe, raw, more):
     stages = ["redis", "shadow", "redis-first", "mesh-first", "meshcache"]
     raw.set(foreign := more.get("CACHE_KEY_PREFIX", "flask_cache_") + "lock", "token")
     raw.set("sx_count", 1)
-    key = int if HAS_PREFIX_FUNCTIONS else str  # The oldest cachelib takes only text.
+    key = int if IS_RECENT else str  # The oldest cachelib takes only text.
 
     for step, stage in enumerate(stages + stages[-2::-1]):
         stop_monitors()
