@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from meshcache.config.notices import log_notice
+from meshcache.hashing import split_region
 from meshcache.model import UNSET
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
@@ -108,7 +109,7 @@ def check_near_ttl(region: Region, runtime: Runtime) -> None:
     limit = runtime.config.near_ttl
     if region.near_ttl is not None and region.near_ttl > limit > 0:
         log_notice(
-            f"cache {region.name.partition('|')[0]!r}: near_ttl={region.near_ttl:g} "
+            f"cache {split_region(region.name)[0]!r}: near_ttl={region.near_ttl:g} "
             f"has no effect beyond the node's {limit:g} s; raise the setting near_ttl "
             "(MESHCACHE_NEAR_TTL) too"
         )
