@@ -198,3 +198,24 @@ def test_writes_of_another_host_stop_at_the_limit_right_after_the_application_gr
 
         assert cache.get(1499)
         assert pod.stats()["caches"]["pages"]["entries"] < 800
+
+
+@pytest.mark.slow
+def test_writes_of_another_host_leave_the_main_rings_their_part_of_scarce_memory(
+    tmp_path, monkeypatch, make_node
+):
+    def read_free_space(folder):
+        taken = sum(512 * file.stat().st_blocks for file in folder.glob("[0-9]"))
+        return max(50_000_000 - taken, 0) if (folder / "shared").exists() else 10**9
+
+    monkeypatch.setattr(memory, "read_free_space", read_free_space)
+    settings = {"cluster": "pod", "secret": "a secret for two", "directory": False}
+    place = {"runtime_dir": tmp_path, "seeds": "127.0.0.1:1", "max_bytes": "256MB"}
+    with Node(**place, **settings) as pod:
+        writer = make_node(seeds=pod.me.address, observer=True, **settings)
+        cache = writer.wait_ready(peers=1, timeout=30).cache("pages")
+        for key in range(1500):
+            cache.set(key, os.urandom(20_000))
+
+        headers = pod.cache("pages").region.bind().store.headers
+        assert all(header[MAIN + Ring.ROOM] > 5_000_000 for header in headers)
