@@ -74,6 +74,7 @@ import os, signal, celery, celery.signals, meshcache
 app = celery.Celery(broker="memory://")
 exits = meshcache.Cache("exits")
 exits.incr("all")
+celery.signals.worker_process_init.connect(lambda **_: exits.get("all"), weak=False)
 celery.signals.worker_process_shutdown.connect(
     lambda **_: open("count", "w").write(str(exits.incr("all"))), weak=False
 )
