@@ -212,10 +212,12 @@ def test_writes_of_another_host_leave_the_main_rings_their_part_of_scarce_memory
     settings = {"cluster": "pod", "secret": "a secret for two", "directory": False}
     place = {"runtime_dir": tmp_path, "seeds": "127.0.0.1:1", "max_bytes": "256MB"}
     with Node(**place, **settings) as pod:
-        writer = make_node(seeds=pod.me.address, observer=True, **settings)
+        writer = make_node(
+            seeds=pod.me.address, observer=True, host_lane=False, **settings
+        )
         cache = writer.wait_ready(peers=1, timeout=30).cache("pages")
-        for key in range(1500):
-            cache.set(key, os.urandom(20_000))
+        for key in range(7000):  # The first ones open the connection.
+            cache.set(key, os.urandom(10 if key < 1000 else 5000))
 
         headers = pod.cache("pages").region.bind().store.headers
         assert all(header[MAIN + Ring.ROOM] > 5_000_000 for header in headers)
