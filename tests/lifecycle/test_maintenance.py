@@ -136,7 +136,7 @@ CAUSES = {
     "scan the directory": Causes.forget_link,
     "manage memory": Causes.exhaust_memory,
     "settle clears": Causes.age_clear,
-    "allow growth": Causes.replace_segments,
+    "follow a resize, and allow growth": Causes.replace_segments,
     "close unused connections": Causes.close_loop,
     "log incidents": Causes.break_link,
     "notice that a script serves": Causes.age_script,
