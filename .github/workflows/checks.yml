@@ -31,6 +31,8 @@ jobs:
           fetch-depth: 0 # The tests build earlier releases from their commits.
           persist-credentials: false
       - run: git config --system --add safe.directory "$PWD"
+      - if: inputs.stages == 'release'
+        uses: mamba-org/setup-micromamba@v2
       - name: Run the stages
         env:
           STAGES: ${{ inputs.stages }}
