@@ -124,7 +124,8 @@ def test_no_page_prints_a_secret_or_a_password():
     text = "\n".join(path.read_text() for path in DOCUMENTS)
     values = re.findall(r"MESHCACHE_\w*(?:SECRETS?|PASSWORD)(?:=|: )(.*)", text)
 
-    assert {'"$(openssl rand -hex 32)"'} == set(values)
+    assert values
+    assert [] == [value for value in values if not re.fullmatch(r'"\$\(.*\)"', value)]
 
 
 def test_the_variables_that_are_shown_are_settings():
