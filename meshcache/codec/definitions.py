@@ -15,6 +15,7 @@ request, or in another process, is the same argument. There are two digests:
 
 from __future__ import annotations
 
+import ast
 import copyreg
 import dataclasses
 import gc
@@ -114,7 +115,6 @@ _ASSIGNMENT: Final = re.compile(r"^(\w+)(?::[^=\n]*)? *= ", re.MULTILINE)
 _NO_TYPE: Final = getattr(dataclasses, "_ANY_MARKER", object())
 """What `make_dataclass` keeps for a field without a type, since Python 3.14."""
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+>")
-_DOTTED_NAME: Final = re.compile(r"[^\W\d][\w.]*")
 
 _first_classes: Final[dict[str, type[Any]]] = {}
 """The first class that each name has led to. A loop or a notebook can rebind it."""
@@ -383,14 +383,35 @@ def _expand(hint: Any, cls: Any, texts: list[str], path: tuple[str, ...] = ()) -
     texts.append(text)
     module = getattr(hint, "__forward_module__", None) or cls.__module__
     scope = getattr(sys.modules.get(module), "__dict__", {})
+    local, path = ChainMap({}, scope, dict(vars(cls))), (*path, text)
+    if (value := _evaluate(text, scope, local)) is not NotImplemented:
+        return _expand(value, cls, texts, path)
+    found = (_evaluate(name, scope, local) for name in _list_references(text))
+    # Here a string may be a label or a description, which must not run as code.
+    return [
+        text,
+        *(v if type(v) is str else _expand(v, cls, texts, path) for v in found),
+    ]
+
+
+def _evaluate(text: str, scope: dict[str, Any], local: ChainMap[str, Any]) -> Any:
     try:
-        value = eval(text, scope, ChainMap({}, scope, dict(vars(cls))))  # noqa: S307
+        return eval(text, scope, local)  # noqa: S307
     except Exception as error:  # It may name what only a type checker imports.
         if is_interrupt(error):
             raise
-        names = _DOTTED_NAME.findall(text)
-        return [text, *(_expand(name, cls, texts, (*path, text)) for name in names)]
-    return _expand(value, cls, texts, (*path, text))
+        return NotImplemented
+
+
+def _list_references(text: str) -> list[str]:
+    """Return the names in an expression, with their attributes; none for prose."""
+    try:
+        nodes = [*ast.walk(ast.parse(text, mode="eval"))]
+    except (SyntaxError, ValueError):
+        return []
+    owners = {node.value for node in nodes if isinstance(node, ast.Attribute)}
+    names = (node for node in nodes if isinstance(node, ast.Name | ast.Attribute))
+    return [ast.unparse(node) for node in names if node not in owners]
 
 
 def _is_bulk(value: Any) -> bool:

@@ -492,6 +492,31 @@ def test_a_schema_has_one_key_before_and_after_its_first_use(cache, restart, kin
     assert unused == key_for(module.Answer)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "hint", ["Literal['DATA'] | Undefined", "the DATA of a worker"]
+)
+def test_words_in_an_unresolved_annotation_name_no_globals(cache, restart, hint):
+    source = f"{IMPORTS}{QUOTED['dataclass'].format(repr(hint))}"
+    key_for = memoize(cache, lambda schema: 1).key_for
+
+    assert key_for(restart(source, 1).Answer) == key_for(restart(source, 2).Answer)
+
+
+@pytest.mark.slow
+def test_text_that_an_unresolved_annotation_names_is_not_run(cache, restart):
+    hint = "'Annotated[Undefined, DATA]'"
+    source = f"ran = []{IMPORTS}{QUOTED['dataclass'].format(hint)}"
+    key_for = memoize(cache, lambda schema: 1).key_for
+    keys = set()
+
+    for text in ("ran.append(1)", "ran.append(2)"):
+        module = restart(source, text)
+        keys.add(key_for(module.Answer))
+        assert [] == module.ran
+    assert 2 == len(keys)
+
+
 def make_schema(number, name="Reply"):
     return type(name, (), {"number": number, "__module__": __name__})
 
