@@ -575,13 +575,12 @@ def _encode_payload(value: Any, depth: int, details: _Collected) -> bytes:
     elif details is not None and cls.__dictoffset__ and not issubclass(cls, tzinfo):
         _add_attributes(details, value, depth)
     payload = _read(converter.to_payload, value)
-    is_model = converter.kind is Kind.DATACLASS
-    if is_model and details is not None and payload[1] is not None:
-        details.append(
-            sorted(map(str.__str__, payload[1]))
-        )  # The fields that were set.
+    given = payload[1] if converter.kind is Kind.DATACLASS else None  # Its set fields.
+    # Release 0.10 could not derive another digest from its own, to invalidate that.
+    if given is not None and details is not None and not details.is_in_digest:
+        details.append(sorted(map(str.__str__, given)))
         details.are_needed = details.reading.has_unset_fields = True
-        payload[1] = payload[1] if details.reading.is_former else None
+        payload[1] = given if details.reading.is_former else None
     return _encode_elements(tag, (converter.name, payload), depth, details, _no_step)
 
 

@@ -140,6 +140,7 @@ KEPT = {
     ),
     "parsed URL": lambda: urlparse("/a"),
     "long model": lambda: Search(text="t" * 70_000),
+    "frozen model in an array": lambda: np.array([Frozen(text="tea"), None]),
     "dataclass": lambda: Box([Box({"b": 1, "a": 2})]),
     "frozen dataclass": lambda: Sealed({"b": 1, "a": 2}),
     "derived attribute": lambda: attach(Sealed(1), scale={"b": 1, "a": 2}),
