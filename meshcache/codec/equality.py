@@ -254,10 +254,8 @@ def _split_model(key: bytes) -> list[bytes]:
     if key[:1] == _PAYLOAD:
         name, payload = split_elements(key[1:])
         match split_elements(payload[1:]) if payload[:1] == _LIST else None:
-            case [fields, given, _, _] as state if fields[:1] == _DICT and given[
-                :1
-            ] in {_NONE, _SET}:
-                return [name, *state]
+            case [fields, given, _, _] as state if fields[:1] == _DICT:
+                return [name, *state] if given[:1] in {_NONE, _SET} else []
     return []
 
 
