@@ -37,16 +37,16 @@ class Transport(Capacity):
         low=0.05,
         high=60,
         none="1s, or half of a heartbeat_timeout of up to 1s",
-        meaning="Idle time after which the kernel probes the other host, in whole "
-        "seconds; on data connections, half as often.",
-        choose="It finds a dead host or path, not a stopped or busy process.",
+        meaning="The interval at which the kernel repeats an unanswered keep-alive, "
+        "in whole seconds.",
+        choose="Ten in a row close an idle connection from a host that has vanished.",
     )
     heartbeat_timeout: float = seconds(
         1.5,
         0.1,
         300,
-        "The silence after which a connection counts as lost; doubled for "
-        "data connections.",
+        "How long a message may stay unconfirmed before its connection counts as lost; "
+        "doubled for data connections.",
         "Set it above the heartbeat interval and the longest normal network pause.",
     )
     handshake_timeout: float = seconds(

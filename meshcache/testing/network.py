@@ -4,8 +4,9 @@ It carries encoded frames. Like TCP, it preserves the order on a connection, buf
 a paused process, and reports refused or reset connections. It can also lose, duplicate
 and reorder frames, as reconnects do. A seed replays a run.
 
-A connection to a dead host, or across a cut, fails after a heartbeat timeout, and is
-restored soon after the fault ends. A slow or paused process keeps its connections.
+A connection to a dead host, or across a cut, fails once a frame has gone unconfirmed
+for too long, and is restored soon after the fault ends. An idle one does not fail. A
+slow or paused process keeps its connections.
 
 An *owner* is a process, with its addresses and a codec. The caller supplies the time.
 """
@@ -29,9 +30,10 @@ from meshcache.wire.outgoing import Route
 HELD_MAX: Final = 10_000
 """Frames kept for one process that does not read, or one cut connection."""
 
-HEARTBEAT_INTERVAL: Final = 1.0
-HEARTBEAT_TIMEOUT: Final = 1.0
-"""Seconds after the next heartbeat until a silent connection counts as lost."""
+HEARTBEAT_TIMEOUT: Final = 1.5
+"""Seconds until an unconfirmed frame ends its connection; twice as many for data."""
+
+CONNECT_TIMEOUT: Final = 2.0
 
 LINK_IDLE: Final = 30.0
 """Seconds without a message after which a connection is closed, as by default."""
@@ -117,7 +119,7 @@ class _Restored(NamedTuple):
 
 
 class _LinkCheck(NamedTuple):
-    """A heartbeat's time-out, or without `since` a new attempt to connect."""
+    """A frame's time-out, or without `since` a new attempt to connect."""
 
     to: Way
     address: str
@@ -170,6 +172,7 @@ class MemoryNetwork:
         self._dark: dict[str, str] = {}
         self._heartbeats = heartbeats
         self._addresses: dict[str, tuple[str, ...]] = {}
+        self._data_addresses: set[str] = set()
         self._dialled: dict[str, dict[str, None]] = {}
         self._lines: dict[str, dict[str, bool]] = {}
         """By address, the processes that dial it, and whether each is connected."""
@@ -196,6 +199,7 @@ class MemoryNetwork:
         self._lives[owner] = self._lives.get(owner, 0) + 1
         self.traffic.setdefault(owner, Traffic())
         self._addresses[owner] = addresses
+        self._data_addresses.update(addresses[1:])
         for address in addresses:
             assert address not in self._listening
             self._listening[address] = owner
@@ -222,7 +226,6 @@ class MemoryNetwork:
                 self._dialled[peer].pop(address, None)
                 self._severed_at.pop((peer, address), None)
                 self._report_lost(peer, owner, address, now)
-        self._schedule_checks(self._lines_of(owner), now)
 
     def pause(self, owner: str, now: float | None = None) -> None:
         """Pause a process, as SIGSTOP does; frames queue up. *now* is deprecated."""
@@ -260,17 +263,10 @@ class MemoryNetwork:
         network recovers before its timeout.
         """
         self._cut[source, target] = hold
-        there = [(source, address) for address in self._addresses.get(target, ())]
-        back = [(target, address) for address in self._addresses.get(source, ())]
-        self._schedule_checks(
-            [line for line in there + back if self._is_dialled(line)], now
-        )
 
     def firewall(self, source: str, target: str, now: float) -> None:
         """Block the connections that *source* makes to *target*, not the reverse."""
         self._firewalled.add((source, target))
-        lines = [(source, address) for address in self._addresses.get(target, ())]
-        self._schedule_checks([*filter(self._is_dialled, lines)], now)
 
     def heal(self, now: float) -> None:
         """Undo every `cut`, `firewall` and `between`."""
@@ -431,7 +427,7 @@ class MemoryNetwork:
     def _hold(self, owner: str) -> None:
         self._paused.setdefault(owner, deque(maxlen=HELD_MAX))
 
-    # --- heartbeats -------------------------------------------------------------
+    # --- connections ------------------------------------------------------------
 
     def _dial(self, owner: str, address: str, now: float) -> None:
         """Open a connection if there is none."""
@@ -440,6 +436,8 @@ class MemoryNetwork:
         self._close_idle([line], now)
         self._used[line] = now
         if owner in peers:
+            is_data = address in self._data_addresses
+            self._schedule_checks([line], now, HEARTBEAT_TIMEOUT * (1 + is_data))
             return
         peers[owner] = True
         self._dialled.setdefault(owner, {})[address] = None
@@ -474,14 +472,6 @@ class MemoryNetwork:
         owner, address = line
         return owner in self._lines.get(address, ())
 
-    def _lines_of(self, owner: str) -> list[_Line]:
-        """Return the connections that a process has made, and those made to it."""
-        made = [(owner, address) for address in self._dialled.get(owner, ())]
-        addresses = self._addresses[owner]
-        return made + [
-            (p, address) for address in addresses for p in self._lines.get(address, ())
-        ]
-
     def _is_disconnected(self, line: _Line) -> bool:
         """Return whether a connection's ends cannot reach each other."""
         owner, address = line
@@ -491,7 +481,9 @@ class MemoryNetwork:
         is_cut = (owner, target) in self._cut or (target, owner) in self._cut
         return is_cut or (owner, target) in self._firewalled
 
-    def _schedule_checks(self, lines: list[_Line], now: float) -> None:
+    def _schedule_checks(
+        self, lines: list[_Line], now: float, timeout: float = CONNECT_TIMEOUT
+    ) -> None:
         """Schedule the failure or the restoration of these connections."""
         if not self._heartbeats:
             return
@@ -505,8 +497,7 @@ class MemoryNetwork:
                     self._push(at, _LinkCheck(way, address, None))
             elif line not in self._severed_at:
                 self._severed_at[line] = now
-                at = now + HEARTBEAT_TIMEOUT + HEARTBEAT_INTERVAL * self._rng.random()
-                self._push(at, _LinkCheck(way, address, now))
+                self._push(now + timeout, _LinkCheck(way, address, now))
 
     def _check_link(self, check: _LinkCheck, now: float) -> None:
         """Fail a silent connection, or restore one."""

@@ -27,9 +27,10 @@ MAX_QUEUED: Final = 64
 """Frames that may wait for a link's connection."""
 
 MAX_QUEUE_AGE: Final = 1.0
-"""Seconds after which a queued frame is dropped.
+"""Seconds after which a queued frame is dropped, on a link that has failed before.
 
-The newest control frame is sent at any age. It announces the sender as soon as a
+A first handshake that is only slow drops nothing, or the call would be repeated. The
+ newest control frame is sent at any age. It announces the sender as soon as a
 network split heals, and the receiver can tell whether its content is outdated.
 """
 
@@ -158,7 +159,7 @@ class Links:
         while link.queue:
             since, frame = link.queue[0]
             newest_control = len(link.queue) == 1 and link.plane is sockets.control
-            if since < oldest and not newest_control:
+            if link.failed and since < oldest and not newest_control:
                 sockets.traffic.dropped_stale += 1
             elif not write(frame):
                 return

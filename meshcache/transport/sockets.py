@@ -5,9 +5,10 @@ IMMEDIATE 1         ZeroMQ queues nothing for an unconnected peer; `links` does,
 with a bound and a maximum age
 ROUTER_MANDATORY 1  a reply to a closed connection is an error that can be counted
 MAXMSGSIZE          a frame over the limit closes the connection
-TCP_KEEPALIVE_*,    the kernel detects a vanished host, and answers for a busy one.
-TCP_MAXRT           Unlike ZeroMQ's heartbeats, this wakes no process. It says
-nothing about the application, so SWIM still probes.
+TCP_MAXRT           a link breaks if a frame stays unconfirmed. The kernel confirms
+for a busy process, so this says nothing about the application, and SWIM still probes.
+TCP_KEEPALIVE_*     only listeners, to forget a vanished host. On a link, the short
+TCP_MAXRT would pass before a lost keep-alive is repeated.
 no routing ids      CONNECT_ROUTING_ID and a forged identity abort the process
 one frame each      no option limits the number of parts; `inflow` does
 """
@@ -35,12 +36,14 @@ CONNECT_TIMEOUT: Final = 2.0
 """Seconds before an unanswered connection attempt is restarted. The kernel's own
 backoff would notice up to a minute late that the network is back."""
 
-DATA_KEEPALIVE_FACTOR: Final = 2
+DATA_TIMEOUT_FACTOR: Final = 2
 """How many times longer the data plane may be silent. To the kernel, a busy reader
 with a large value waiting looks like a dead one."""
 
 LISTENER_KEEPALIVE: Final = 10
 """Seconds of silence before a listener checks that a caller is still there."""
+
+KEEPALIVE_PROBES: Final = 10
 
 MAX_SOCKETS: Final = 16_384
 """libzmq's default, 1023, is enough for only 170 peers: a link takes three sockets."""
@@ -92,7 +95,7 @@ class Sockets:
         self._set_limits(listener, self.data)
         listener.setsockopt(zmq.ROUTER_MANDATORY, 1)
         listener.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        keep_alive(listener, LISTENER_KEEPALIVE, 2 * LISTENER_KEEPALIVE)
+        keep_alive(listener, self._config.heartbeat_interval)
         if self.curve is not None:
             self.curve.configure_server(listener)
         self.poller.register(self.inflow.watch(listener), zmq.POLLIN)
@@ -132,10 +135,9 @@ class Sockets:
         self._set_limits(dealer, plane)
         dealer.setsockopt(zmq.IMMEDIATE, 1)
         config = self._config
-        factor = 1 if plane is self.control else DATA_KEEPALIVE_FACTOR
-        interval, timeout = config.heartbeat_interval, config.heartbeat_timeout
-        keep_alive(dealer, factor * interval, factor * timeout)
+        factor = 1 if plane is self.control else DATA_TIMEOUT_FACTOR
         for option, seconds in (
+            (zmq.TCP_MAXRT, factor * config.heartbeat_timeout),
             (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT),
             (zmq.RECONNECT_IVL, config.reconnect_min),
             (zmq.RECONNECT_IVL_MAX, config.reconnect_max),
@@ -188,19 +190,18 @@ class Sockets:
         return fits
 
 
-def keep_alive(any_socket: zmq.Socket[bytes], every: float, timeout: float) -> None:
-    """Probe after *every* idle seconds, and disconnect after *timeout* without reply.
+def keep_alive(listener: zmq.Socket[bytes], every: float) -> None:
+    """Probe idle connections, and repeat an unanswered probe after *every* seconds.
 
-    The interval is rounded up to whole seconds. Call this before connecting or binding.
-    See tcp(7).
+    The interval is rounded up to whole seconds. Call this before binding. See tcp(7).
     """
     interval = ceil(every)
     for option, value in (
         (zmq.TCP_KEEPALIVE, 1),
-        (zmq.TCP_KEEPALIVE_IDLE, interval),
+        (zmq.TCP_KEEPALIVE_IDLE, LISTENER_KEEPALIVE),
         (zmq.TCP_KEEPALIVE_INTVL, interval),
         # macOS has no such timeout, and counts unanswered probes instead.
-        (zmq.TCP_KEEPALIVE_CNT, ceil(timeout / interval)),
-        (zmq.TCP_MAXRT, int(timeout * 1000)),
+        (zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES),
+        (zmq.TCP_MAXRT, 1000 * (LISTENER_KEEPALIVE + KEEPALIVE_PROBES * interval)),
     ):
-        any_socket.setsockopt(option, value)
+        listener.setsockopt(option, value)

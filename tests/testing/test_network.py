@@ -150,14 +150,14 @@ def test_a_crash_resets_connections_and_drops_messages_in_flight():
     assert [Lost("a", "b/control")] == arrivals(net)
 
 
-def test_a_silent_crash_is_reported_once_by_missed_heartbeats():
+def test_a_silent_crash_is_reported_once_after_an_unconfirmed_frame():
     net = network()
     send(net, 2)
     net.crash("b", 0.0, silent=True)
     send(net, 2, at=1.0)
 
-    assert [] == arrivals(net, 1.49)
-    assert [Lost("a", "b/control")] == arrivals(net, 2.01)
+    assert [] == arrivals(net, 2.49)
+    assert [Lost("a", "b/control")] == arrivals(net, 2.51)
     send(net, 2, at=3.0)
     assert [] == arrivals(net)
     assert 6 == net.lost
@@ -234,7 +234,7 @@ def test_a_slow_process_receives_its_messages_late():
     assert [0] == numbers(net)
 
 
-# --- heartbeats ---------------------------------------------------------------------
+# --- connections --------------------------------------------------------------------
 
 
 def losses(net: MemoryNetwork, until: float = 1e9) -> list[tuple]:
@@ -266,6 +266,8 @@ def test_short_outages_lose_no_connection():
     net = linked()
     for at in (10.0, 11.0, 12.0):
         net.cut("a", "b", at)
+        send(net, 1, at=at)
+        assert [] == losses(net, at + 0.9)
         net.heal(at + 0.9)
 
     assert [] == losses(net)
@@ -278,8 +280,11 @@ def test_a_cut_in_either_direction_loses_the_connections_of_both_ends(
 ):
     net = linked()
     net.cut(source, target, 10.0, hold=hold)
+    assert [] == losses(net, 15.0)  # They are idle.
+    send(net, 1, at=15.0)
+    net.send("b", "a/control", Cancel(1), 15.0)
 
-    assert [("a", "lost"), ("b", "lost")] == sorted(losses(net, 12.01))
+    assert [("a", "lost"), ("b", "lost")] == sorted(losses(net, 16.51))
 
     net.heal(20.0)
 
@@ -327,5 +332,6 @@ def test_without_heartbeats_a_silent_peer_is_not_reported():
         net.attach(owner, FrameCodec("c"), f"{owner}/control")
     send(net, 1)
     net.crash("b", 1.0, silent=True)
+    send(net, 1, at=2.0)
 
     assert [] == losses(net)

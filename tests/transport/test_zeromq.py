@@ -314,13 +314,15 @@ def test_a_connection_made_and_lost_in_one_turn_is_reported_only_as_lost(peer):
     assert ([bob.control], []) == (ann.lost, ann.made)
 
 
-def test_the_data_plane_uses_twice_the_keepalive_interval(peer):
+def test_a_link_sends_no_keepalive_and_data_may_stay_unconfirmed_for_twice_as_long(
+    peer,
+):
     ann = peer(heartbeat_interval=1.0, heartbeat_timeout=1.5)
     ann.send("127.0.0.1:1", b"x", "control")
     ann.send("127.0.0.1:2", b"x", "data")
 
-    options = (zmq.TCP_KEEPALIVE, zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_MAXRT)
-    assert [[1, 1, 1500], [1, 2, 3000]] == [
+    options = (zmq.TCP_KEEPALIVE, zmq.TCP_MAXRT)
+    assert [[-1, 1500], [-1, 3000]] == [
         [link.socket.getsockopt(option) for option in options]
         for link in ann.transport._links.by_address.values()
     ]

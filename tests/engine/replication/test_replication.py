@@ -37,7 +37,7 @@ def stat(mesh, index, name):
 def test_a_backup_is_promoted_with_the_last_writes_and_without_a_copy(world):
     mesh = world(replicas=1)
     changed, deleted, *_ = start(mesh, 3, hosts=2)
-    mesh.simulator.advance(5.0)  # The owner checks its backup.
+    mesh.simulator.advance(21.0)  # The owner checks its backup.
     owned, received = mesh.held("host-0"), stat(mesh, 1, "replication_bytes_received")
     mesh.simulator.leave(0)  # The worker that has sent the backups exits first.
     is_drained, store = retire(mesh, 2), mesh.places["host-0"].store
