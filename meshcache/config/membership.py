@@ -118,7 +118,7 @@ class Membership:
         30.0,
         0.1,
         3600,
-        "Time between two exchanges of whole member lists.",
+        "Time between two comparisons of member lists with a random member.",
         "It repairs what gossip lost; longer is cheaper in large clusters.",
     )
     reconnect_interval: float = seconds(

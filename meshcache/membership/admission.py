@@ -73,19 +73,20 @@ class AddressCheck:
 
     Attributes:
         confirmed: whether one has connected.
+        is_advertised: whether one has at its advertised address, not only at a seed.
     """
 
-    __slots__ = ("_core", "_until", "confirmed")
+    __slots__ = ("_core", "_until", "confirmed", "is_advertised")
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._until: float | None = None  # None while the node is alone.
-        self.confirmed = False
+        self.confirmed = self.is_advertised = False
 
     def warn_if_unreached(self) -> None:
-        """Emit `Unreached` once if there are members but none has connected."""
+        """Emit `Unreached` once if there are members but none has used this address."""
         core, me = self._core, self._core.roster.me
-        if self.confirmed or not me.weight:
+        if self.is_advertised or not me.weight:
             return
         if not core.roster.live():
             self._until = None

@@ -8,7 +8,12 @@ works. The diagram above `Probe` has the times.
 
 A failed probe is reported to the `View`, which decides the member's state. `Core` holds
 what the parts of the machine share: the time, the members, the messages to send, and
-the health score that lengthens a slow node's timeouts (`Core.awareness`).
+the health score that lengthens a slow node's timeouts (`Core.awareness`). Each message
+also carries some recent changes of members, from `Core.draw_updates`.
+
+An *epoch* tells the processes that have had one id apart. A *route* is the connection
+on which a message came, and a member is *unlinked* while this node's own connection to
+it is broken. All of this runs on one background thread, the *I/O thread*.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ class Detector:
         "_view",
         "_watch",
         "round_at",
+        "wall_offset",
     )
 
     def __init__(self, core: Core, view: View) -> None:
@@ -60,6 +66,7 @@ class Detector:
             core.roster, core.settings.suspicion_confirmations + 1
         )
         self.round_at = NEVER
+        self.wall_offset = 0.0
 
     def deadline(self) -> float:
         """Return the time of the next round, timeout or nack."""
@@ -69,6 +76,13 @@ class Detector:
         for relay in self._relays.values():
             soonest = min(soonest, relay.deadline)
         return soonest
+
+    def is_watching(self, node_id: NodeId) -> bool:
+        """Return whether this node has accused a member, or is among its watchers.
+
+        Those of a dead member are the nodes that would watch it if it were live.
+        """
+        return self._watch.covers(node_id) or self._has_accused(node_id)
 
     def restart_timeouts(self) -> None:
         """Restart all probe timeouts: this node stalled, and acks may be queued."""
@@ -87,9 +101,12 @@ class Detector:
             if probe.indirect_at is not None:
                 self._ask_helpers(probe)
             return
-        suspicion = self._view.suspicions.get(member.node_id)
-        if suspicion is None or self._core.roster.me.node_id not in suspicion.accusers:
+        if not self._has_accused(member.node_id):
             self._begin_probe(member)
+
+    def _has_accused(self, node_id: NodeId) -> bool:
+        suspicion = self._view.suspicions.get(node_id)
+        return bool(suspicion and self._core.roster.me.node_id in suspicion.accusers)
 
     def suspect_unlinked(self, member: Member) -> None:
         """Probe a member whose connection is lost, with a short timeout.
@@ -163,15 +180,17 @@ class Detector:
         self._end_probes()
         self._end_relays()
         core = self._core
-        for member in self._watch.update_targets():
-            if core.awareness.is_healthy:
+        for member in self._watch.pop_doubtful() if core.awareness.is_healthy else ():
+            if not self._has_accused(member.node_id):
                 self._begin_probe(member)
         if core.now < self.round_at:
             return
         interval = core.settings.probe_interval
         self.round_at = core.now + core.awareness.scale_timeout(interval)
         self._view.repeat_accusations()
-        target = self._watch.next()
+        wall = core.now + self.wall_offset
+        is_regular = core.awareness.is_healthy
+        target = self._watch.next(int(wall / interval) if is_regular else None)
         if target is not None:
             self._begin_probe(target)
 
@@ -276,7 +295,8 @@ class Detector:
 # SWIM probes all members in turn, which would need a connection between every pair.
 # Here only a few fixed nodes, its *watchers*, probe each member. They are enough to
 # confirm a suspicion. Ids are random, and nodes that agree on the members agree on the
-# watchers.
+# watchers. They probe a suspect as soon as they hear of it, and only they gossip to it:
+# it may just be late, and a connection from every member would make it later still.
 #
 # A silent member stays watched, and one more is added for each. So a small group that
 # is cut off probes all other members in a logarithmic number of rounds.
@@ -291,40 +311,67 @@ class WatchedMembers:
         watchers: the number of nodes that watch each member.
     """
 
-    __slots__ = ("_at", "_live", "_roster", "_watched", "_watchers")
+    __slots__ = (
+        "_at",
+        "_first_unwatched",
+        "_has_news",
+        "_live",
+        "_roster",
+        "_watched",
+        "_watchers",
+    )
 
     def __init__(self, roster: Roster, watchers: int) -> None:
         self._roster = roster
         self._watchers = watchers
         self._live: tuple[Member, ...] | None = None
         self._watched: dict[NodeId, Member] = {}
+        self._has_news = False
+        self._first_unwatched: NodeId | None = None
         self._at = NodeId(b"")
 
-    def next(self) -> Member | None:
-        """Return the next member to probe."""
-        self.update_targets()
+    def next(self, round_number: int | None = None) -> Member | None:
+        """Return the next member to probe.
+
+        If all nodes count their rounds alike, as by the wall clock, each member is
+        probed once in every round, instead of by all its watchers in the same one.
+        """
+        self._update()
         order = [*self._watched]
         if not order:
             return None
         at = order.index(self._at) + 1 if self._at in self._watched else 0
-        self._at = order[at % len(order)]
+        self._at = order[(at if round_number is None else round_number) % len(order)]
         return self._watched[self._at]
 
-    def update_targets(self) -> list[Member]:
-        """Update the watched members; return those added because others are silent."""
+    def covers(self, node_id: NodeId) -> bool:
+        """Return whether an id comes before that of the first member not watched."""
+        self._update()
+        me, end = self._roster.me.node_id, self._first_unwatched
+        return end is None or (node_id < me, node_id) < (end < me, end)
+
+    def pop_doubtful(self) -> list[Member]:
+        """Return all watched members if one is newly silent: they may fail together."""
+        self._update()
+        has_news, self._has_news = self._has_news, False
+        return [*self._watched.values()] if has_news else []
+
+    def _update(self) -> None:
         live = self._roster.live()
         if live is self._live:
-            return []
-        self._live = live
+            return
+        self._live, self._first_unwatched = live, None
         before, self._watched = self._watched, {}
         silent = 0
         for member in self._following():
             if len(self._watched) >= silent + max(self._watchers, silent):
+                self._first_unwatched = member.node_id
                 break
             self._watched[member.node_id] = member
             silent += member.state is State.SUSPECT
-        new = [m for i, m in self._watched.items() if i not in before]
-        return new if silent else []
+        for node_id, member in self._watched.items() if silent else ():
+            known = before.get(node_id)
+            self._has_news |= known is None or known.state < member.state
 
     def _following(self) -> list[Member]:
         """Return all others, beginning with the one whose id is next."""

@@ -5,15 +5,16 @@ record it: ALIVE, SUSPECT, DEAD or LEFT. Each input returns its effects, such as
 messages to send. Time and randomness are arguments, and `deadline` says when to call
 `tick`.
 
-**Failure detection.** The members form a ring in the order of their ids. In every
-`probe_interval`, a node *probes* one of the few that follow it (`detector`): it sends a
+**Failure detection.** The members form a ring in the order of their random ids. In
+each `probe_interval`, a node *probes* one of the next few (`detector`): it sends a
 ping, and expects an ack. After `probe_timeout` it asks other members, its *helpers*, to
 ping that member too. Without an ack by the end of the interval the member is SUSPECT,
 and then DEAD unless it *refutes* that in time. It does so by raising its *incarnation*,
 a counter that makes its own record override older reports. Each further node that
 suspects it shortens that time. A lost connection starts a probe at once and shortens a
 confirmed suspicion (`suspicion_unlinked`), because a busy or paused process keeps its
-connections. Only proof of death skips the suspicion.
+connections. Only *proof of death*, the released file lock of a process on the same
+machine, skips the suspicion.
 
 **Local health.** Missing acks, being suspected and late ticks suggest that this node is
 the slow one, so they raise its *health score*, which lengthens its timeouts. A late
@@ -25,7 +26,7 @@ pings and acks, and gossiped to a few members every `gossip_interval`. Every mes
 carries its sender's record. A node that hears an outdated report of a suspect or dead
 member replies with what it knows.
 
-**Minor news.** The processes that share one store form a *host*, and are each other's
+**Minor news.** The processes that share one *store* of entries form a *host*, and are
 *siblings*. Keys belong to hosts, so a worker or a job that comes or goes moves none. A
 node passes such news at once to the next member of the ring, to which its probes keep a
 connection, and otherwise only piggybacks it. That takes one message for each member.
@@ -35,10 +36,11 @@ addresses at which a node looks for its cluster.
 
 **Anti-entropy.** Gossip can be lost, so acks carry a checksum of the live members. A
 mismatch starts a full exchange of lists (push/pull), at most once a second and with
-backoff; one also happens every `push_pull_interval`. A list has only live members, and
-its receiver replies with the records of those that it knows to be gone. DEAD in a list
-only makes a live member SUSPECT. DEAD in gossip is accepted if the member had time to
-refute a suspicion. Dead members and seeds are retried, so a healed split merges.
+backoff. A random member is also pinged for that every `push_pull_interval`. A list has
+only live members, and its receiver replies with the records of those that it knows to
+be gone. DEAD in a list only makes a live member SUSPECT. DEAD in gossip is accepted if
+the member had time to refute a suspicion. Dead members and seeds are retried, so a
+cluster merges again after a *split*, in which the network has divided it.
 
 **Admission.** An unknown node becomes a member once it answers a ping at its advertised
 address. Until then, its reports about others are ignored.
@@ -53,6 +55,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection, Iterable
+from functools import partial
 from heapq import nsmallest
 from typing import Final, final
 
@@ -216,6 +219,23 @@ class Swim:
         responders = self._seeds.responders.items()
         return {*live.values(), *(seed for seed, node in responders if node in live)}
 
+    def find_first_contact(self, seed: str) -> float:
+        """Return when a seed was first pinged; `NEVER` while it waits for its turn."""
+        return self._seeds.find_first_contact(seed)
+
+    def list_strangers(self) -> dict[str, str]:
+        """Return the address that a node claims, by the seed at which it has answered.
+
+        It has yet to answer at that address. Thread-safe.
+        """
+        members = {member.address for member in self.members()}
+        strangers = self._seeds.strangers.copy().items()
+        return {seed: claimed for seed, claimed in strangers if claimed not in members}
+
+    def is_watching(self, node_id: NodeId) -> bool:
+        """Return whether this node is one of the few that look after a member."""
+        return self._detector.is_watching(node_id)
+
     @property
     def next_round_at(self) -> float:
         """When the next probe is due."""
@@ -232,6 +252,7 @@ class Swim:
         core, settings, uniform = self._core, self.settings, self._core.rng.uniform
         core.now = now
         self._detector.round_at = now + uniform(0, settings.probe_interval)
+        self._detector.wall_offset = self.me.epoch / 1e9 - now
         self._push_pull_at = now + settings.push_pull_interval * uniform(0.5, 1.5)
         self._reconnect_at = now + settings.reconnect_interval * uniform(0.9, 1.1)
         self._view.update_self(self.me)
@@ -270,6 +291,8 @@ class Swim:
             # A ping arrives on a connection that its sender has opened.
             self._reachability.confirmed = True
             self._core.out.append(Reached())
+        if _is_for_member(message) and self._view.knows(sender):
+            self._reachability.is_advertised = True
         if self._is_proven(message) or self._view.knows(sender):
             self._view.apply_report(sender)
             self._view.restore_link(sender.node_id, sender.epoch)
@@ -294,7 +317,7 @@ class Swim:
         self._detector.tick()
         self._view.reap_suspects()
         self._contact_seeds()
-        self._begin_push_pull()
+        self._compare_at_random()
         self._reconnect()
         self._gossip()
         self._reachability.warn_if_unreached()
@@ -356,6 +379,7 @@ class Swim:
     def connection_lost(self, address: str, now: float) -> list[Effect]:
         """Handle a refused or broken connection to *address*."""
         if self._is_active(now):
+            self._seeds.turns.release(address)
             for record in self._find_live_at(address):
                 self._view.lose_link(record)
                 self._detector.suspect_unlinked(record.member)
@@ -474,6 +498,7 @@ class Swim:
             core.acknowledge(route, message.seq, self.me.node_id, ())
         elif isinstance(message, Ack) and message.seq in core.contacts:
             seed = core.contacts.pop(message.seq)
+            self._seeds.turns.end(seed, core.now)
             self._seeds.handle_ack(seed, core.now, self.me.node_id)
 
     def _on_ping(self, ping: Ping, route: Route) -> None:
@@ -493,7 +518,12 @@ class Swim:
             return
         contact = core.contacts.pop(ack.seq, None)
         if contact is not None and ack.subject == ack.sender.node_id:
-            if ack.sender.state is State.ALIVE:  # Or a sibling will take its port.
+            if ack.checksum == self.checksum:  # Otherwise its members are yet to come.
+                self._seeds.turns.end(contact, core.now)
+            is_alive = ack.sender.state is State.ALIVE  # Or a sibling takes its port.
+            if is_alive and not self._view.knows(ack.sender):
+                self._seeds.handle_stranger(contact, ack.sender)
+            elif is_alive:
                 self._seeds.handle_ack(contact, core.now, ack.sender.node_id)
             self._admission.handle_ack(contact)
             self._view.confirm_address(contact, ack.sender)
@@ -520,6 +550,7 @@ class Swim:
             members += self._core.roster.live()
         else:
             self._synced = True
+            self._seeds.turns.end(message.sender.address, self._core.now)
         if members or message.answer:
             for part in self._make_push_pull(members, answer=False):
                 self._core.out.append(Reply(route, part))
@@ -536,15 +567,30 @@ class Swim:
         self._view.suspicions.postpone(core.now + grace)
 
     def _contact_seeds(self) -> None:
-        core = self._core
+        core, turns = self._core, self._seeds.turns
         for address in self._seeds.due(core.now, alone=not core.roster.live()):
-            if self._find_live_at(address) or self._is_port_of_a_member(address):
-                continue  # Its watchers probe it.
-            if self._is_left_to_siblings(address):
-                self._seeds.handle_ack(address, core.now)
-                continue
+            rank = xxh3_64_intdigest(self.me.node_id + address.encode())
+            if self._is_seed_needed(address):
+                turns.add(address, rank, partial(self._ping_seed, address), core.now)
+        turns.advance(core.now)
+
+    def _is_seed_needed(self, address: str) -> bool:
+        if self._find_live_at(address) or self._is_port_of_a_member(address):
+            return False  # Its watchers probe it.
+        if self._is_left_to_siblings(address):
+            self._seeds.handle_ack(address, self._core.now)
+            return False
+        return True
+
+    def _ping_seed(self, address: str) -> None:
+        """Ping a seed, unless another has named its member meanwhile."""
+        core = self._core
+        if self._is_seed_needed(address):
+            self._seeds.record_contact(address, core.now)
             core.counters.seed_contacts += 1
             core.ping_address(address)
+        else:
+            self._seeds.turns.cancel(address)
 
     def _is_left_to_siblings(self, seed: str) -> bool:
         """Return whether this node has just heard of other hosts without that seed."""
@@ -567,7 +613,7 @@ class Swim:
         self._seeds.replace([a for a in addresses if a != own], self._core.now, first)
         self._contact_seeds()
 
-    def _begin_push_pull(self) -> None:
+    def _compare_at_random(self) -> None:
         core = self._core
         if core.now < self._push_pull_at:
             return
@@ -575,7 +621,7 @@ class Swim:
         self._push_pull_at = core.now + every
         alive = core.roster.alive()
         if alive:
-            self._push_pull(core.rng.choice(alive).address)
+            core.ping_address(core.rng.choice(alive).address)  # The ack has a checksum.
 
     def _reconnect(self) -> None:
         """Ping a dead member; about one node of the cluster does in each interval."""
@@ -613,8 +659,8 @@ class Swim:
                 self._send_gossip(member)
         ill = [member for member in linked if member.state is State.SUSPECT]
         for others in (ill, core.roster.dead(since=core.now - settings.gossip_to_dead)):
-            if others:
-                member = core.rng.choice(others)
+            if watched := [m for m in others if self.is_watching(m.node_id)]:
+                member = core.rng.choice(watched)
                 core.out.append(Send(member.address, Gossip(self.me, (member,))))
         waits = core.broadcasts and linked
         core.gossip_at = core.now + settings.gossip_interval if waits else NEVER
@@ -727,6 +773,16 @@ class Swim:
             self._pass_minor_news()
         effects, core.out = core.out, []
         return effects
+
+
+def _is_for_member(message: Control) -> bool:
+    """Return whether a message was sent to an advertised address, and not to a seed."""
+    match message:
+        case Ping():
+            return bool(message.target)
+        case PushPull():
+            return message.answer
+    return isinstance(message, Gossip | PingReq)
 
 
 # --- Split the member list into parts that fit in control frames --------------------

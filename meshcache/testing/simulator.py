@@ -27,7 +27,7 @@ from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, NodeId, State, make_node_id
 from meshcache.testing.invariants import InvariantBroken, Invariants
-from meshcache.testing.network import Arrival, Conditions, Lost, MemoryNetwork
+from meshcache.testing.network import Arrival, Conditions, Event, Lost, MemoryNetwork
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.outgoing import Reply, Route, Send
 
@@ -431,9 +431,10 @@ class Simulator:
             self._wake(due)
 
     def _deliver(self) -> None:
-        event = self.network.deliver(self.now)
-        if event is None:
-            return
+        if (event := self.network.deliver(self.now)) is not None:
+            self._dispatch(event)
+
+    def _dispatch(self, event: Event) -> None:
         seat = self.seats[int(event.owner)]
         now = self._local(seat)
         if isinstance(event, Arrival) and isinstance(event.message, bytes):

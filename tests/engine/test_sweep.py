@@ -299,6 +299,28 @@ def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(worl
         checks.release()
 
 
+def test_an_unfinished_backup_does_not_overrule_a_complete_one_that_was_released(world):
+    scene = Scene(world, "shutdown", 1)
+    pushes = Hold(scene, PushVersioned, by="host-3")
+    drops = Hold(scene, AssignBackups, PartitionsTaken, by="host-3", to="host-1")
+
+    def has_both_backups():
+        old, new = (list_backups(scene, on, "host-3") for on in ("host-1", "host-2"))
+        states = scene.store("host-2").backups.states
+        is_filling = any(states[p] == BackupState.FILLING for p in {*old} & {*new})
+        return is_filling and not scene.mesh.held("host-1")
+
+    scene.work_until("host-3 has a complete backup and an empty one", has_both_backups)
+    checks = Hold(scene, CompareBackups, to="host-1")
+
+    with scene.suffering("host-3", "restart_empty"):
+        pushes.release()
+        drops.release()
+        await_release(scene, by="host-1", to="host-3")
+        scene.work_until("the empty backup's host asks host-1", lambda: checks.held)
+        checks.release()
+
+
 def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_receiver_died(world):
     scene = Scene(world, "shutdown", 1)
     dead, before_stop = scene.store("host-3").shared.host, scene.simulator.now - 0.5

@@ -869,7 +869,8 @@ def test_list_exchanges_back_off_while_checksums_keep_differing(story, ann, sent
     times = []
     for seq in range(1200):
         for ping in sent(tale.until(tale.now + 0.1), Ping, to=ann):
-            tale.hears(ack(ping, ann, checksum=tale.swim.checksum + seq + 1))
+            if ping.target:
+                tale.hears(ack(ping, ann, checksum=tale.swim.checksum + seq + 1))
         answer = Ack(seq, ann, ann.node_id, 12345, ())
         times += [tale.now] * len(sent(tale.hears(answer), PushPull, to=ann))
 
@@ -1421,17 +1422,19 @@ def test_recently_dead_members_are_notified_so_that_they_can_refute(
     assert {(ann._replace(state=D),)} == {gossip.updates for gossip in told}
 
 
-def test_member_lists_are_exchanged_periodically(story, ann, sent):
+@pytest.mark.parametrize("difference", [0, 1])
+def test_member_lists_are_compared_periodically(story, ann, sent, difference):
     tale = story(ann)
     requests = 0
     until = tale.now + 320
     while tale.now < until:
         effects = tale.until(tale.swim.deadline())
-        requests += len(sent(effects, PushPull))
         for ping in sent(effects, Ping):
-            tale.hears(ack(ping, ann, checksum=tale.swim.checksum))
+            checksum = tale.swim.checksum + difference * (not ping.target)
+            effects = tale.hears(ack(ping, ann, checksum=checksum))
+            requests += len(sent(effects, PushPull))
 
-    assert 10 <= requests <= 11
+    assert 10 * difference <= requests <= 11 * difference
 
 
 # --- leaving ------------------------------------------------------------------------

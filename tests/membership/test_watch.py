@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
+from collections import Counter, defaultdict
+from itertools import pairwise
 
 import pytest
 
 from meshcache.membership.detector import WatchedMembers
 from meshcache.membership.roster import Roster
 from meshcache.model import Member, NodeId, State
+from meshcache.testing.simulator import Simulator
+from meshcache.wire.messages import Ping
 
 
 def crowd(count: int, seed: int = 1) -> list[Member]:
@@ -71,25 +74,26 @@ def test_silent_members_stay_watched_and_others_are_added():
     roster = roster_of(me, others)
     watch = WatchedMembers(roster, 4)
     before = watched(watch)
-    silent = next(iter(before))
+    silent = min(before)
     roster.put(roster.get(silent).member._replace(state=State.SUSPECT), 1.0)
-    [new] = watch.update_targets()
+    doubtful = {member.node_id for member in watch.pop_doubtful()}
 
-    assert new.node_id not in before
-    assert before | {new.node_id} == watched(watch)
+    assert before < doubtful == watched(watch)
+    assert 5 == len(doubtful)
+    assert [] == watch.pop_doubtful()
 
 
 def test_an_isolated_node_probes_all_members_in_logarithmically_many_rounds():
     me, *others = crowd(101)
     roster = roster_of(me, others)
     watch = WatchedMembers(roster, 4)
-    watch.update_targets()
+    watch.pop_doubtful()
     rounds = 0
     silent = watched(watch)
     while len(silent) < 100:
         for node_id in silent:
             roster.put(roster.get(node_id).member._replace(state=State.SUSPECT), 1.0)
-        silent |= {member.node_id for member in watch.update_targets()}
+        silent |= {member.node_id for member in watch.pop_doubtful()}
         rounds += 1
 
     assert rounds <= 5
@@ -99,8 +103,28 @@ def test_a_new_member_does_not_speed_up_probing():
     me, *others = crowd(24)
     roster = roster_of(me, others[:10])
     watch = WatchedMembers(roster, 4)
-    watch.update_targets()
+    watch.pop_doubtful()
     for member in others[10:]:
         roster.put(member, 1.0)
 
-    assert [] == watch.update_targets()
+    assert [] == watch.pop_doubtful()
+
+
+def test_each_member_is_probed_about_once_in_every_interval():
+    simulator = Simulator(1)
+    for _ in range(10):
+        simulator.start()
+        simulator.advance(1.37)
+    simulator.advance(10.0)
+    pinged, send = defaultdict(list), simulator.network.send
+
+    def record(owner, address, message, now):
+        if isinstance(message, Ping) and message.target:
+            pinged[address].append(now)
+        send(owner, address, message, now)
+
+    simulator.network.send = record
+    simulator.advance(12.0)
+
+    assert 10 == len(pinged)
+    assert max(b - a for times in pinged.values() for a, b in pairwise(times)) < 2.0

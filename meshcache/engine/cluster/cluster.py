@@ -14,6 +14,7 @@ from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.cluster.ports import DataPorts
+from meshcache.engine.cluster.queues import Queues
 from meshcache.engine.cluster.releases import ReleaseFilter
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.cluster.silences import Silences
@@ -105,7 +106,10 @@ class Cluster:
         peers = self.peers
         self.swim: Final = Swim(context.me, Settings.of(context.config), context.rng)
         self.liveness: Final = Liveness(context, peers, self.swim)
-        self.calls: Final = Calls(context, peers, self.liveness, self._on_timeout)
+        self.queues: Final = Queues(context, peers, manager.outbox.cursors)
+        self.calls: Final = Calls(
+            context, peers, self.liveness, self.queues, self._on_timeout
+        )
         self.ports: Final = DataPorts(context, peers, self.calls, self.liveness)
         self.silences: Final = Silences(
             context, self._store, peers, self.calls, self.swim, liveness=self.liveness
@@ -281,9 +285,10 @@ class Cluster:
             return
         known = self.peers.get(member.node_id)
         if member.state <= State.SUSPECT:
+            self.queues.meet(member)
             peer = self.peers.update(member)
             if member.state is State.SUSPECT:
-                self.liveness.defer_verdict(peer)
+                self.liveness.defer_verdict(peer, self.upstreams.is_needed)
             if known is not None and known is not peer:
                 self.liveness.forget(known)
                 self._drop_peer(known)  # A newer process has replaced it.

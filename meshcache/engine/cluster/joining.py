@@ -103,8 +103,15 @@ class Joining:
 
     def connection_lost(self, address: str) -> None:
         """Record that a connection failed."""
-        if self._context.now < self._dialled_at.get(address, -NEVER) + REFUSAL_WINDOW:
-            self._refused.add(address)
+        if address in self._dialled_at:
+            dialled_at = self._dialled_at[address] + self._measure_delay(address)
+            if self._context.now < dialled_at + REFUSAL_WINDOW:
+                self._refused.add(address)
+
+    def _measure_delay(self, seed: str) -> float:
+        """Return for how long a seed has waited for its first turn."""
+        pinged_at = min(self._swim.find_first_contact(seed), self._context.now)
+        return max(pinged_at - self._dialled_at[seed], 0.0)
 
     def is_finished(self) -> bool:
         """Return whether this node may decide which partitions its host holds."""
@@ -174,4 +181,5 @@ class Joining:
         )
         if is_over or is_alone or not context.config.seeds:
             return age >= timeout
-        return context.count_waited(self._met_at) >= timeout
+        delay = max(map(self._measure_delay, silent - self._refused), default=0.0)
+        return context.count_waited(self._met_at) >= timeout + delay

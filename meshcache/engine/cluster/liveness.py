@@ -24,6 +24,8 @@ MAX_CHECK_SECONDS: Final = 2.0
 
 MAX_BUSY_SECONDS: Final = 15.0
 
+PATH_TEST_DELAY: Final = 5.0
+
 KEEP_SECONDS: Final = 60.0
 """How long the connections to a node stay open after its last check."""
 
@@ -42,6 +44,7 @@ class Liveness:
         ask_port: begins the check of a peer at an address, whose result goes to
             `record`. It is None if this node makes no direct requests.
         find_port_holder: see `ZmqTransport.find_port_holder`.
+        test_path: called with the data address of a peer that keeps being late.
         found_busy: emitted with a late peer that has passed a check.
         found_silent: emitted with a busy peer that has failed one.
     """
@@ -56,6 +59,7 @@ class Liveness:
         self.timeout: Final = min(context.config.request_timeout / 2, MAX_CHECK_SECONDS)
         self.ask_port: Callable[[Peer, str], None] | None = None
         self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
+        self.test_path: Callable[[str], None] = lambda _address: None
         self.found_busy: Final = Signal[[Peer]]()
         self.found_silent: Final = Signal[[Peer]]()
 
@@ -101,14 +105,26 @@ class Liveness:
                 self.found_busy.emit(peer)
             done(peer.is_busy)
 
+        self._record_lateness(peer)
         asked = None if peer in self._waiting else self._asked.get(peer)
         if peer.is_busy and asked and self._context.now < asked[1] + self.timeout / 2:
             finish(PortState.ANSWERS)
         else:
             self.test_port(peer, finish)
 
-    def defer_verdict(self, peer: Peer) -> None:
-        """Keep a new suspect from being declared dead, for as long as it is busy."""
+    def _record_lateness(self, peer: Peer) -> None:
+        """Have the path to a peer tested if it is late again, and gossip is not."""
+        now, since = self._context.now, peer.late_since
+        if now > since + KEEP_SECONDS:
+            peer.late_since = now
+        elif now > since + PATH_TEST_DELAY and peer.member.state is State.ALIVE:
+            self.test_path(self.locate(peer)[1])
+
+    def defer_verdict(self, peer: Peer, is_used: Callable[[Peer], bool]) -> None:
+        """Keep a new suspect from being declared dead, for as long as it is busy.
+
+        A node that has nothing to do with it leaves that check to its watchers.
+        """
         context, node_id = self._context, peer.member.node_id
         self._suspected[peer] = since = context.now
 
@@ -117,8 +133,11 @@ class Liveness:
             return is_suspect and self._suspected.get(peer) == since
 
         def check(_now: float) -> None:
-            if is_current():
+            is_concerned = peer.avoided or peer in self._asked or is_used(peer)
+            if is_current() and (is_concerned or self._swim.is_watching(node_id)):
                 self.check(peer, finish)
+            else:
+                finish(is_busy=True)
 
         def finish(is_busy: bool) -> None:  # noqa: FBT001
             if is_current():

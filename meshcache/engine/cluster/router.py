@@ -49,7 +49,7 @@ class Router:
         table: each partition's owner.
         routes: the host that serves each partition now.
         recomputing: whether a new table is being computed.
-        hosts_met: emitted with the hosts that have become reachable.
+        hosts_met: emitted with the reachable hosts that are new to this node.
         recomputed: emitted when the table matches the members again.
     """
 
@@ -226,7 +226,8 @@ class Router:
             if not self._catch_up(table) or routes.reachable - reachable:
                 # Their old owners no longer send invalidations.
                 self.invalidate_near(self.routes.changed)
-            self.hosts_met.emit(reachable - routes.reachable)
+            known = {member.host_id for member in old.members}
+            self.hosts_met.emit(reachable - routes.reachable - known)
 
     def _catch_up(self, table: Table) -> bool:
         """Return whether a new process is only learning of the hosts in its store.

@@ -57,6 +57,7 @@ class Silences:
         self._swim = swim
         self._liveness = liveness
         self._probed: set[Peer] = set()
+        self._trying: dict[tuple[int, float], list[Callable[[bool], None]]] = {}
         self._slow_since: dict[int, float] = {}
 
     def mark(self, store: int, now: float, *, is_silent: bool) -> bool:
@@ -121,8 +122,22 @@ class Silences:
     ) -> None:
         """Ask a few nodes of a host for a reply; tell *done* whether none has come.
 
-        That of a data port counts too, unless the link to its engine is broken.
+        That of a data port counts too, unless the link to its engine is broken. Every
+        owner may want to know this of one late host, so they share an attempt.
         """
+
+        def finish(is_silent: bool) -> None:  # noqa: FBT001
+            for waiter in self._trying.pop((store, timeout)):
+                waiter(is_silent)
+
+        waiters = self._trying.setdefault((store, timeout), [])
+        waiters.append(done)
+        if len(waiters) == 1:
+            self._try_nodes(store, timeout, finish)
+
+    def _try_nodes(
+        self, store: int, timeout: float, done: Callable[[bool], None]
+    ) -> None:
         peers = self._peers.list_on_host(host_id_of(store))
         tried = sorted(peers, key=lambda peer: not peer.usable)[:MAX_PROBED_NODES]
         left, busy = len(tried), list[Peer]()

@@ -24,6 +24,7 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.diagnosis import Evidence, diagnose, has_closed_port
 from meshcache.engine.cluster.incidents import Incidents
 from meshcache.engine.cluster.peers import Peer
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -210,6 +211,7 @@ class Withdrawal:
                 timeout=2 * self._timeout,
                 avoided_too=True,
                 may_be_slow=True,
+                queue=Queue.PARTITIONS,
             )
         gather.put(0, None)
 

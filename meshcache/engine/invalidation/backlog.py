@@ -18,6 +18,7 @@ from typing import Final, final
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import PARTITIONS
@@ -182,10 +183,12 @@ class Backlogs:
             done(isinstance(answer, InvalidationsApplied))
 
         def build(rid: int, epoch: int) -> ApplyBacklog | ApplyInvalidations:
+            nonlocal sent_at
+            sent_at = self._context.now
             head = rid, epoch, self._store.shared.host, delivery
             if versions:
                 age = max(sent_at - min(logged.at for logged in dated), 0.0)
                 return ApplyBacklog(*head, int(age * 1000), (*versions,), (*records,))
             return ApplyInvalidations(*head, 0, (*records,))
 
-        self._calls.request(peer, build, answered)
+        self._calls.request(peer, build, answered, queue=Queue.BACKGROUND)

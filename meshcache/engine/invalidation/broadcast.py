@@ -22,6 +22,7 @@ from typing import Final, final
 
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.invalidation.incoming import apply_record
 from meshcache.engine.ops import Broadcast, Ticket, WriteResults
@@ -216,4 +217,5 @@ class BroadcastCall:
             answered,
             timeout=min(max(left, RETRY_DELAY), context.config.request_timeout),
             until=context.now + left,
+            queue=Queue.APPLICATION,
         )

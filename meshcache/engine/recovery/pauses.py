@@ -21,6 +21,7 @@ from meshcache.clock import NEVER
 from meshcache.config.timers import TRUST_SECONDS
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -52,6 +53,7 @@ class PauseRecovery:
         self._ownership = manager.ownership
         self._manager = manager
         self._cluster = cluster
+        self._standings = Standings(manager, cluster)
         self._asking_since: float | None = None
         dispatch.on_request(CheckStanding, self._serve)
         cluster.hosts.checking.connect(self._renew)
@@ -101,7 +103,9 @@ class PauseRecovery:
             if standings is not None:
                 self._manager.informed_at = now
             # After another pause, the answers may be out of date.
-            is_recent = self._context.now < now + TRUST_SECONDS
+            is_recent = (
+                self._context.now < now + TRUST_SECONDS or self._context.woke_at <= now
+            )
             if (
                 standings is not None
                 and is_recent
@@ -111,7 +115,10 @@ class PauseRecovery:
             else:
                 self._context.timers.at(self._context.now + RETRY_DELAY, self._ask_all)
 
-        collect_standings(self._manager, self._cluster, on_answers)
+        if self._manager.is_uninformed(now):  # Until then, no partition is returned.
+            self._standings.collect(on_answers)
+        else:
+            self._standings.collect(on_answers, is_settled=is_settled)
 
     def _finish(self) -> None:
         self._asking_since = None
@@ -142,44 +149,70 @@ class PauseRecovery:
         self._context.reply(route, standing)
 
 
-def collect_standings(
-    manager: PartitionManager,
-    cluster: Cluster,
-    done: Callable[[dict[int, Standing] | None], None],
-    unlisted: Collection[int] = (),
-    on_reply: Callable[[dict[int, Standing]], None] = lambda _reply: None,
-) -> None:
-    """Ask every other host for its standing, and the *unlisted* ones that still serve.
+@final
+class Standings:
+    """Asks the other hosts for their standings. Confined to the I/O thread.
 
-    *done* gets the replies by store id, or None unless all of them have the same list
-    of hosts, and this host has applied all of their invalidations. *on_reply* gets each
-    one as it arrives.
+    Attributes:
+        objectors: the hosts that did not answer or agree when they were last asked.
     """
-    hosts, me = manager.ownership.hosts(), manager.store.shared.host
-    digest, others = digest_stores(hosts), sorted({*hosts, *unlisted} - {me})
-    standings: dict[int, Standing] = {}
 
-    def finish(confirmed: tuple[bool, ...]) -> None:
-        is_behind = bool(others) and manager.outbox.must_discard
-        done(standings if all(confirmed) and not is_behind else None)
+    def __init__(self, manager: PartitionManager, cluster: Cluster) -> None:
+        self._manager = manager
+        self._cluster = cluster
+        self.objectors: set[int] = set()
 
-    def on_answer(index: int, answer: Answer | Loss) -> None:
-        store = others[index]
-        if isinstance(answer, Standing):
-            on_reply({store: answer})
-        if store not in hosts and not (isinstance(answer, Standing) and answer.serves):
-            gather.put(index, True)
-            return
-        if isinstance(answer, Standing) and answer.informed and answer.hosts == digest:
-            standings[store] = answer
-        gather.put(index, store in standings)
+    def collect(
+        self,
+        done: Callable[[dict[int, Standing] | None], None],
+        unlisted: Collection[int] = (),
+        on_reply: Callable[[dict[int, Standing]], None] = lambda _reply: None,
+        is_settled: Callable[[Standing], bool] = lambda _standing: True,
+    ) -> None:
+        """Ask every other host, and the *unlisted* ones that still serve.
 
-    gather = Gather(len(others) + 1, False, finish)
-    for index, store in enumerate(others):
-        peer = cluster.peers.choose(host_id_of(store))
-        if peer is None:
-            gather.put(index, store not in hosts)
-        else:
-            request, reply = partial(CheckStanding, store=me), partial(on_answer, index)
-            cluster.calls.request(peer, request, reply, avoided_too=True)
-    gather.put(len(others), True)
+        *done* gets the replies by store id, or None unless all of them have the same
+        list of hosts, and this host has applied all of their invalidations. *on_reply*
+        gets each one as it arrives.
+
+        The objectors are asked first, and the others only if none of them objects
+        again. Then all are asked, because the replies must describe one moment.
+        """
+        manager = self._manager
+        hosts, me = manager.ownership.hosts(), manager.store.shared.host
+        digest, others = digest_stores(hosts), {*hosts, *unlisted} - {me}
+        asked = sorted(others & self.objectors or others)
+        standings: dict[int, Standing] = {}
+        self.objectors = set()
+
+        def finish(confirmed: tuple[bool, ...]) -> None:
+            is_behind = bool(others) and manager.outbox.must_discard
+            if len(asked) == len(others):
+                done(standings if all(confirmed) and not is_behind else None)
+            elif self.objectors:
+                done(None)
+            else:
+                self.collect(done, unlisted, on_reply, is_settled)
+
+        def on_answer(index: int, answer: Answer | Loss) -> None:
+            store, is_needed = asked[index], asked[index] in hosts
+            if isinstance(answer, Standing):
+                on_reply({store: answer})
+                is_needed |= answer.serves
+                if is_needed and answer.informed and answer.hosts == digest:
+                    standings[store] = answer
+            if is_needed and not (store in standings and is_settled(standings[store])):
+                self.objectors.add(store)
+            gather.put(index, store in standings or not is_needed)
+
+        gather = Gather(len(asked) + 1, False, finish)
+        request = partial(CheckStanding, store=me)
+        for index, store in enumerate(asked):
+            reply = partial(on_answer, index)
+            if (peer := self._cluster.peers.choose(host_id_of(store))) is None:
+                reply(Loss.GONE)
+            else:
+                self._cluster.calls.request(
+                    peer, request, reply, avoided_too=True, queue=Queue.PARTITIONS
+                )
+        gather.put(len(asked), True)

@@ -22,14 +22,12 @@ from typing import Final, final
 
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT, EARLIEST_VERDICT, GIVE_UP_SECONDS
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.queues import ENGINE_TURNS
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.recovery.holders import Holders
-from meshcache.engine.recovery.pauses import (
-    RETRY_DELAY,
-    collect_standings,
-)
+from meshcache.engine.recovery.pauses import RETRY_DELAY, Standings
 from meshcache.model import Member, State, announces_serving
 from meshcache.store.recovery.restart import is_blank
 from meshcache.wire.recovery import HostEmptied, Standing
@@ -113,6 +111,7 @@ class RestartCheck:
         self._cluster = cluster
         self._shared = manager.store.shared
         self._outbox = manager.outbox
+        self._standings = Standings(manager, cluster)
         self._is_asking = False
         cluster.hosts.current.connect(self._check)
         cluster.member_gone.connect(self._check_death)
@@ -137,8 +136,9 @@ class RestartCheck:
                 for member in (peer.member for peer in self._cluster.peers)
                 if member.store in known or announces_serving(member.node_id)
             }
-            parts = self._manager, self._cluster
-            collect_standings(*parts, self._decide, stopping, self._check_blank)
+            if is_blank(self._shared):  # Any one reply may end its wait.
+                self._standings.objectors.clear()
+            self._standings.collect(self._decide, stopping, self._check_blank)
 
     def _check_blank(self, standings: dict[int, Standing]) -> None:
         """Let a store that has no entries to judge join on any one host's reply."""
@@ -188,7 +188,9 @@ class RestartCheck:
             self._is_asking = False
             self._cluster.hosts.reconcile()
 
-        self._context.timers.at(self._context.now + RETRY_DELAY, resume)
+        asked = len(self._standings.objectors or self._cluster.peers.host_ids)
+        delay = RETRY_DELAY * max(asked / ENGINE_TURNS, 1)
+        self._context.timers.at(self._context.now + delay, resume)
 
     def _finish(self, dropped: list[int]) -> None:
         self._count_dropped(dropped)

@@ -55,14 +55,15 @@ class Holding(NamedTuple):
         rank: that of its own backup, if the same dead owner has sent it.
         is_later: whether it has received the partition since that owner served it.
         is_orphaned: whether its own backup has lost its owner.
-        was_released: whether it has handed the partition to the dead owner.
+        was_backup: whether it has handed the partition to the dead owner, or has had a
+            complete backup and released that since. Serving a partition ends both.
     """
 
     state: State
     rank: BackupRank | None
     is_later: bool
     is_orphaned: bool
-    was_released: bool
+    was_backup: bool
 
 
 class Verdict(Enum):
@@ -85,7 +86,7 @@ def judge_orphan(orphan: BackupRank, here: Holding) -> Verdict:
         return Verdict.USABLE
     if here.is_later:
         return Verdict.OBSOLETE
-    was_backup = here.state is State.LEAVING and here.was_released
+    was_backup = here.state is State.LEAVING and here.was_backup
     if was_backup and orphan.state == BackupState.FILLING:
         return Verdict.USABLE  # Every write of the dead owner has reached this host.
     return Verdict.UNMERGED

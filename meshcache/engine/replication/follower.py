@@ -18,6 +18,7 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.liveness import extend_if_busy
 from meshcache.engine.cluster.peers import Peer
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import Keeper, PartitionManager
 from meshcache.engine.roles import HeldRole
@@ -202,6 +203,7 @@ class Follower(ABC):
         lane.bits = lane.bits or pack(lane.partitions)
 
         def build(rid: int, epoch: int) -> Data:
+            lane.asked_at = self._context.now
             return ReadStream(
                 rid,
                 epoch,
@@ -227,7 +229,9 @@ class Follower(ABC):
             self._flow.charge(received if is_limited else 0)
             self._receive(lane, data)
 
-        self._calls.request(peer, build, on_reply, avoided_too=True)
+        self._calls.request(
+            peer, build, on_reply, avoided_too=True, queue=Queue.PARTITIONS
+        )
 
     def _receive(self, lane: Lane, data: StreamData) -> None:
         if not data.cursor.log_id or not self.is_mover():

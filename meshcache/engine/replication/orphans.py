@@ -24,6 +24,7 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.incidents import Incidents
 from meshcache.engine.cluster.liveness import extend_if_busy
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -34,6 +35,7 @@ from meshcache.engine.replication.decisions import (
     judge_orphan,
 )
 from meshcache.engine.roles import HeldRole
+from meshcache.model import State as MemberState
 from meshcache.model import host_id_of
 from meshcache.store.backups import BackupState, HostRow
 from meshcache.store.partitions import (
@@ -129,8 +131,10 @@ class Orphans:
                 retry = partial(self._ask, check, store)
                 context.timers.at(context.now + RETRY_DELAY, retry)
 
-        if peer is None:
-            on_answer(Loss.GONE)
+        if peer is None or (
+            peer.is_silent and peer.member.state is MemberState.SUSPECT
+        ):
+            on_answer(Loss.GONE)  # Membership is about to tell whether it is alive.
             return
         request = partial(
             CompareBackups,
@@ -141,7 +145,9 @@ class Orphans:
             states=bytes(map(self._get_backup_state, check.partitions)),
             since=encode_words([table.since[p] for p in check.partitions]),
         )
-        self._cluster.calls.request(peer, request, on_answer, avoided_too=True)
+        self._cluster.calls.request(
+            peer, request, on_answer, avoided_too=True, queue=Queue.PARTITIONS
+        )
 
     def _get_backup_state(self, partition: int) -> int:
         """Return a backup's state. A released partition is merged, so it wins."""
@@ -233,7 +239,7 @@ class Orphans:
                 rank if same_owner[partition] else None,
                 is_later=table.since[partition] > since,
                 is_orphaned=self._ledger.is_orphaned(partition),
-                was_released=partition in released,
+                was_backup=partition in released or rank.state == BackupState.COMPLETE,
             )
             orphan = BackupRank(state, request.term, request.store)
             found[judge_orphan(orphan, here)].append(partition)

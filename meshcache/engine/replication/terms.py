@@ -29,6 +29,7 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.incidents import Incidents
 from meshcache.engine.cluster.peers import PATIENCE_SHARE, Peer
+from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch, Signal
 from meshcache.engine.partitions.manager import PartitionManager
@@ -264,6 +265,8 @@ class Terms:
     ) -> None:
         """Tell hosts a term; *done* gets whether each has found *silent* silent."""
         told, replies = [*peers], dict[Peer, bool]()
+        # Each host tries a member before it replies, so turns would add up those waits.
+        is_member = host_id_of(silent) in self._peers.host_ids
         gather = Gather[None](len(told) + 1, None, lambda _: done(replies))
 
         def record(index: int, answer: Answer | Loss) -> None:
@@ -293,6 +296,7 @@ class Terms:
                 timeout=timeout,
                 avoided_too=True,
                 may_be_slow=True,
+                queue=None if is_member else Queue.APPLICATION,
             )
         gather.put(len(told), None)
 

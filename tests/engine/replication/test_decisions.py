@@ -49,8 +49,8 @@ def test_an_owner_in_doubt_lets_only_its_own_writers_skip(evidence, writer, may_
         (COMPLETE, State.AWAY, {"is_later": True}, "USABLE"),
         (COMPLETE, State.HELD, {"is_later": True}, "OBSOLETE"),
         (COMPLETE, State.HELD, {}, "UNMERGED"),
-        (COMPLETE, State.LEAVING, {"was_released": True}, "UNMERGED"),
-        (FILLING, State.LEAVING, {"was_released": True}, "USABLE"),
+        (COMPLETE, State.LEAVING, {"was_backup": True}, "UNMERGED"),
+        (FILLING, State.LEAVING, {"was_backup": True}, "USABLE"),
     ],
 )
 def test_only_the_best_backup_of_a_dead_owner_is_kept(orphan, state, facts, verdict):
