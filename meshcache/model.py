@@ -130,8 +130,8 @@ class Member(NamedTuple):
 
     A member is identified by `(node_id, epoch)`. `host` is the machine's display name.
     Members with the same `store` share memory and count as one host, whose share of the
-    partitions follows their highest `weight`. A `weight` of 0 marks an observer, such
-    as a command-line client, which owns no partitions.
+    partitions follows their highest `weight`. A `weight` of 0 marks a member that
+    owns no partitions, such as a process of an observer host.
     """
 
     node_id: NodeId

@@ -7,6 +7,7 @@ from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
 from meshcache.config.address import Address, parse
+from meshcache.config.secrets import PUBLISHED_REMEDY
 from meshcache.model import Member, NodeId
 from meshcache.placement.choices import find_domain
 from meshcache.placement.forecast import forecast_shares
@@ -18,6 +19,8 @@ from meshcache.runtime.metrics.shortages import (
 from meshcache.transport.binding import is_greeted
 from meshcache.transport.channel import is_key_mismatch
 from meshcache.transport.identity import OPENSSL_PROBLEM, OPENSSL_REMEDY
+from meshcache.transport.keys import Keyring
+from meshcache.transport.paths import MTU_PROBLEM, MTU_REMEDY, drops_large_packets
 from meshcache.transport.probes import CONNECT_TIMEOUT, find_open_port
 from meshcache.transport.tcp import connect
 
@@ -29,6 +32,9 @@ REMEDIES: Final = {
     "cpu": CPU_REMEDY,
     "control port": "Start the node, or open this TCP port in the firewall or "
     "NetworkPolicy. Check MESHCACHE_BIND and MESHCACHE_ADVERTISE.",
+    "advertise": "Set MESHCACHE_ADVERTISE on that host to an address that the other "
+    "hosts can reach, and restart it.",
+    "mtu": MTU_REMEDY,
     "data port": "Set MESHCACHE_DATA_PORT, and open that TCP port in the firewall or "
     "NetworkPolicy.",
     "link": "Unless one of the two hosts is short of CPU, open both ports between "
@@ -46,6 +52,7 @@ REMEDIES: Final = {
     "tls": "Allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts, and "
     "exempt the data port from any proxy.",
     "secret": "Use the same MESHCACHE_SECRET and MESHCACHE_CLUSTER on all hosts.",
+    "public secret": PUBLISHED_REMEDY,
     "release": "Finish the upgrade, so that all nodes run the same release.",
     "replicas": "Use the same MESHCACHE_REPLICAS on all hosts.",
     "zones": "Spread the hosts evenly over zones and machines, or raise "
@@ -83,8 +90,8 @@ def _probe_port(addresses: Iterable[str], check: str) -> str | Problem:
         return Problem(check, str(error))
 
 
-def _probe_tls(address: str, keys: Sequence[bytes | None]) -> Problem | None:
-    for key in keys:
+def _probe_tls(address: str, keys: Keyring) -> Problem | None:
+    for key in keys.keys:
         try:
             connection = connect(address, key, 0, _ALERT_TIMEOUT, CONNECT_TIMEOUT)
             # In TLS 1.3 a server rejects a client only after the client has finished.
@@ -102,9 +109,7 @@ def _probe_tls(address: str, keys: Sequence[bytes | None]) -> Problem | None:
     return Problem("secret", f"{address} has another secret or cluster name")
 
 
-def check_host(
-    members: Sequence[Member], keys: Sequence[bytes | None]
-) -> Iterator[Problem]:
+def check_host(members: Sequence[Member], keys: Keyring) -> Iterator[Problem]:
     """Check both ports of a host, and TLS. One reachable worker is enough."""
     members = sorted(members, key=lambda member: parse(member.address).port)
     control = _probe_port((member.address for member in members), "control port")
@@ -113,12 +118,21 @@ def check_host(
     data = _probe_port((member.data_address for member in members), "data port")
     if problem := data if isinstance(data, Problem) else _probe_tls(data, keys):
         yield problem
+    elif isinstance(data, str) and drops_large_packets(data, keys):
+        yield Problem("mtu", f"{data} {MTU_PROBLEM}")
 
 
 def check_seed(
-    address: str, data_port: int, keys: Sequence[bytes | None]
+    address: str, data_port: int, keys: Keyring, advertised: str = ""
 ) -> Iterator[Problem]:
-    """Yield the reason why a seed is not a member of the cluster."""
+    """Yield the reason why a seed is not a member of the cluster.
+
+    *advertised* is the address that a node there has claimed, if one has answered.
+    """
+    if advertised and isinstance(found := _probe_port([advertised], ""), Problem):
+        message = f"the node at the seed {address} advertises {advertised}"
+        yield Problem("advertise", f"{message}; {found.message}")
+        return
     if isinstance(control := _probe_port([address], "control port"), Problem):
         yield control
         return

@@ -33,6 +33,7 @@ from meshcache.cli.session import (
     wait_for_cluster,
 )
 from meshcache.config import Config
+from meshcache.config.config import describe_published
 from meshcache.discovery.seeds import addresses_of
 from meshcache.model import Member, State
 from meshcache.nodes import Node
@@ -52,10 +53,10 @@ _PARALLEL_PROBES: Final = 32
 def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     """Check a running cluster for common faults; exit with 1 if any is found.
 
-    It checks seeds, ports, TLS, secrets, releases, backups, clocks, memory and CPU
-    limits, the compiled extension, and whether a host keeps others waiting or has given
-    up its partitions. Connections are tested from this machine, so run it where the
-    application runs. It also says whether the entries would fit without the largest
+    It checks seeds, ports, the MTU, TLS, secrets, releases, backups, clocks, memory and
+    CPU limits, the compiled extension, and whether a host keeps others waiting or has
+    given up its partitions. Connections are tested from this machine, so run it where
+    the application runs. It also says whether the entries would fit without the largest
     host, which does not change the exit status, because many caches are meant to fill.
 
     The JSON has `ok`; `hosts`; `problems`, each with its `check`, `message` and
@@ -80,6 +81,9 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
         if network and not (hosts or describe_other_clusters(node.config)):
             problems.clear()  # The seeds' problems are why no node was found.
         problems += network
+        problems += (
+            Problem("public secret", p) for p in describe_published(node.config)
+        )
     if as_json:
         rows = [each._asdict() | {"remedy": REMEDIES[each.check]} for each in problems]
         fits = None if shortfall is None else not shortfall
@@ -140,7 +144,7 @@ def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
 def _check_network(
     node: Node, hosts: list[list[Member]], data_port: int
 ) -> Iterator[Problem]:
-    keys = ClusterKey(node.config).keyring.keys
+    keys = ClusterKey(node.config).keyring
     live = {m.address for m in node.members() if m.state <= State.SUSPECT}
     seeds: set[str] = set()
     for seed in node.config.seeds:
@@ -154,7 +158,8 @@ def _check_network(
         seeds.update(a for a in addresses if not kinds or a.startswith("[") in kinds)
     strangers = sorted(seeds - live)
     checks = [check_host(members, keys) for members in hosts]
-    checks += [check_seed(address, data_port, keys) for address in strangers]
+    claims = node._require_runtime().list_strangers()  # noqa: SLF001 - not a stable name
+    checks += [check_seed(s, data_port, keys, claims.get(s, "")) for s in strangers]
     with ThreadPoolExecutor(_PARALLEL_PROBES) as pool:
         for problems in pool.map(lambda check: [*check], checks):
             yield from problems

@@ -199,9 +199,9 @@ class Config(Deprecated):
     advertise: str | None = setting(
         None,
         unit=Unit("host or host:port", _read_advertise),
-        none="the bind address, or the default route's address for 0.0.0.0",
+        none="the bind address, or for 0.0.0.0 that of the route to the seeds",
         meaning="The address that other hosts use to reach this one.",
-        choose="Set it behind NAT or where a host has several networks.",
+        choose="Set it behind NAT, or on a host with several networks and no seeds.",
     )
     advertise_data_port: int = count(
         0,

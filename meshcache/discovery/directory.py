@@ -351,6 +351,13 @@ class Directories:
         self._own = None
         self._for_each(Directory.abandon_after_fork)
 
+    def list_alive(self) -> list[NodeRecord]:
+        """Return the live siblings; none if no directory can be read."""
+        for directory in self._directories:
+            with suppress(OSError, ConfigError):
+                return directory.records()
+        return []
+
     def scan(self) -> DirectoryScan:
         """Return the live siblings, and those killed since the last scan."""
         alive: dict[str, NodeRecord] = {}

@@ -47,6 +47,7 @@ from meshcache.runtime.loading.loops import CHECK_INTERVAL, Loops
 from meshcache.runtime.runtime import EventCallback, Post
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket, Wakeups
 from meshcache.store.layout import WATCHERS
+from meshcache.transport.paths import PathTests
 from meshcache.transport.traffic import Arrival, InvalidFrames
 from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import REFUSAL, FrameCodec
@@ -116,6 +117,7 @@ class Driver:
         self._port = Port()
         transport.watch(self._port.socket.fileno())
         engine.set_wakeup_port(self._port.number)
+        engine.liveness.test_path = PathTests(transport.key.keyring).start
         self._wakeups = Wakeups()
         self._sleeping = False
         self._awake_since = NEVER
@@ -391,7 +393,7 @@ class Driver:
         if address == self._engine.me.address:
             _log.warning(
                 "no member has connected to this node at its advertised address %s,"
-                " so it holds no keys; set advertise= to a reachable address, and "
+                " so they give it no keys; set advertise= to a reachable address, and "
                 "open its port. If the hosts are only short of CPU, it joins by itself",
                 address,
             )

@@ -18,6 +18,7 @@ from meshcache.config.timers import (
     UNREACHABLE_TIMEOUT,
 )
 from meshcache.discovery.directory import Directories, NodeRecord
+from meshcache.discovery.routes import list_destinations
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.effects import Changed, Effect, Outbid
@@ -113,12 +114,11 @@ class ClusterRunner(Runner):
             self._allowance = GrowthAllowance(handle.store, handle.path)
             self._allowance.renew()
             self._first_write = self._find_last_write()
+            directory, store = _directory(self._config), handle.store.shared.host
             self._discovery = Discovery(
-                self._config,
-                _directory(self._config),
-                self._report_addresses,
-                self._report_death,
+                self._config, directory, self._report_addresses, self._report_death
             )
+            self._destinations = list_destinations(self._config, directory, store)
             self._join = start_thread("io", self._run_io_thread)
             self._await_start()
         except BaseException as error:
@@ -174,7 +174,7 @@ class ClusterRunner(Runner):
         config, handle = self._config, self._handle
         self._transport = ZmqTransport(config)
         use_cluster_key(self._transport.key.redaction_key)
-        address, data_address = self._transport.open()
+        address, data_address = self._transport.open(self._destinations)
         now, serves = monotonic(), self._kind is not ProcessKind.SCRIPT
         self._engine = Engine(
             member_of(config, handle, address, data_address, serves=serves),

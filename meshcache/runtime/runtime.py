@@ -345,6 +345,10 @@ class Runtime:
         """Return all known members, in any state."""
         return self._members
 
+    def list_strangers(self) -> dict[str, str]:
+        """See `Swim.list_strangers`."""
+        return self._engine.swim.list_strangers()
+
     @property
     def siblings(self) -> frozenset[str] | None:
         """The addresses of this machine's other nodes; None before the first scan."""

@@ -10,6 +10,8 @@ import errno
 import socket
 from _socket import getaddrinfo  # not patched by gevent
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
+from collections import Counter
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from typing import Any, Final, TypeAlias
 
@@ -73,8 +75,21 @@ def choose_wildcard(host: str, advertised: str) -> str:
     """
     if ":" in advertised:
         return "::"
-    only_6 = _own_address(socket.AF_INET) is None and _own_address(socket.AF_INET6)
+    only_6 = ":" in (_find_default_source() or "")
     return "::" if only_6 else host
+
+
+def find_address_towards(destinations: Iterable[str]) -> str | None:
+    """Return this machine's address on its routes to most *destinations*.
+
+    It is None if one of them is on the default route, which peers are then known to
+    reach, or if none has a route. IPv4 is preferred.
+    """
+    hosts = (each.host for each in map(parse, destinations) if not each.loopback)
+    found = Counter(filter(None, map(_find_source, hosts)))
+    if not found or _find_default_source() in found:
+        return None
+    return min(found, key=lambda address: (":" in address, -found[address], address))
 
 
 def find_default_address() -> str:
@@ -83,7 +98,7 @@ def find_default_address() -> str:
     Raises:
         ConfigError: there is no such route.
     """
-    found = _own_address(socket.AF_INET) or _own_address(socket.AF_INET6)
+    found = _find_default_source()
     if found is None:
         raise ConfigError(
             "bind is a wildcard and this machine has no default route to take its "
@@ -92,19 +107,22 @@ def find_default_address() -> str:
     return found
 
 
-def _own_address(family: socket.AddressFamily) -> str | None:
-    """Return the address that this machine would send from; sends nothing."""
+def _find_default_source() -> str | None:
+    return next(filter(None, map(_find_source, _DOCUMENTATION_ADDRESSES)), None)
+
+
+def _find_source(host: str) -> str | None:
+    """Return the address from which this machine reaches *host*; sends nothing."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with suppress(OSError), closing(Socket(family, socket.SOCK_DGRAM)) as probe:
         # A UDP socket picks its source address on connect, without a packet.
-        probe.connect((_DOCUMENTATION_ADDRESSES[family], 9))
-        return str(probe.getsockname()[0])
+        probe.connect((host, 9))
+        found = str(probe.getsockname()[0])
+        return None if found.startswith("fe80:") else found
     return None
 
 
-_DOCUMENTATION_ADDRESSES: Final = {
-    socket.AF_INET: "192.0.2.1",
-    socket.AF_INET6: "2001:db8::1",
-}
+_DOCUMENTATION_ADDRESSES: Final = "192.0.2.1", "2001:db8::1"
 """Addresses that are reserved for documentation (RFC 5737, RFC 3849)."""
 
 

@@ -11,7 +11,6 @@ import socket as network
 import sys
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import suppress
-from functools import lru_cache
 from struct import Struct
 from typing import TYPE_CHECKING, Final, final
 
@@ -243,14 +242,9 @@ def report_handshake_failure(address: str, error: Exception) -> None:
     from_ssl = type(error).__module__ == "ssl"
     is_tls = isinstance(error, OSError) and (from_ssl or error.errno == errno.EPROTO)
     if is_tls and not is_key_mismatch(error):
-        _warn_once(address.rpartition(":")[0], str(error.args[-1]))
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(host: str, reason: str) -> None:
-    Logger("meshcache.transport", defer=True).warning(
-        "the TLS handshake with %s failed: %s. Its keys cannot be read or written; "
-        "allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts",
-        host,
-        reason,
-    )
+        Logger("meshcache.transport", defer=True).warn_once(
+            "the TLS handshake with %s failed: %s. Its keys cannot be read or written; "
+            "allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts",
+            address.rpartition(":")[0],
+            str(error.args[-1]),
+        )

@@ -9,6 +9,7 @@ its own pair and keeps its address, so a takeover changes nothing in membership.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, final
 
@@ -21,6 +22,7 @@ from meshcache.errors import ConfigError
 from meshcache.logs import Logger
 from meshcache.transport.binding import (
     choose_wildcard,
+    find_address_towards,
     find_default_address,
     listen,
     resolve_address,
@@ -66,6 +68,7 @@ class Ports:
         router: the listener for messages.
         server: the listener for reads and writes.
         bound: receives each port that *router* is bound to.
+        destinations: addresses of the cluster, whose route gives this node's own.
 
     Attributes:
         address, data_address: what this node advertises.
@@ -79,7 +82,12 @@ class Ports:
     """
 
     def __init__(
-        self, config: Config, router: Socket, server: TcpServer, bound: set[int]
+        self,
+        config: Config,
+        router: Socket,
+        server: TcpServer,
+        bound: set[int],
+        destinations: Iterable[str] = (),
     ) -> None:
         self._config = config
         self._router = router
@@ -92,6 +100,8 @@ class Ports:
         public = parse(config.advertise, default_port=0) if config.advertise else None
         host = wanted.host
         if wanted.wildcard:
+            if public is None and (found := find_address_towards(destinations)):
+                public = Address(found, 0)
             host = choose_wildcard(host, public.host if public else "")
         try:
             self._host = str(resolve_address(host, 0)[4][0])

@@ -299,7 +299,11 @@ class TcpServer:
             accepted.close()
             return
         accepted.setblocking(False)
-        socket = TcpSocket(accepted, self._key, self._max_frame, server=True)
+        try:
+            socket = TcpSocket(accepted, self._key, self._max_frame, server=True)
+        except OSError:  # macOS refuses options on a connection that was reset.
+            accepted.close()
+            return
         name = b"tcp %d" % next(self._numbers)
         self._clients[fd], self._by_name[name] = _Client(socket, name, deque()), fd
         self._poller.register(fd, _READABLE)

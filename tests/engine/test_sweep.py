@@ -304,21 +304,29 @@ def test_an_unfinished_backup_does_not_overrule_a_complete_one_that_was_released
     pushes = Hold(scene, PushVersioned, by="host-3")
     drops = Hold(scene, AssignBackups, PartitionsTaken, by="host-3", to="host-1")
 
-    def has_both_backups():
+    def list_doubled():
         old, new = (list_backups(scene, on, "host-3") for on in ("host-1", "host-2"))
-        states = scene.store("host-2").backups.states
-        is_filling = any(states[p] == BackupState.FILLING for p in {*old} & {*new})
-        return is_filling and not scene.mesh.held("host-1")
+        states = [scene.store(host).backups.states for host in ("host-1", "host-2")]
+        wanted = [BackupState.COMPLETE, BackupState.FILLING]
+        return [p for p in {*old} & {*new} if [each[p] for each in states] == wanted]
 
-    scene.work_until("host-3 has a complete backup and an empty one", has_both_backups)
-    checks = Hold(scene, CompareBackups, to="host-1")
+    scene.work_until(
+        "host-3 has a complete backup and an empty one of many partitions",
+        lambda: len(list_doubled()) > 500 and not scene.mesh.held("host-1"),
+    )
+    doubled, get_state = list_doubled(), scene.store("host-1").shared.get_state
+    checks = Hold(scene, CompareBackups, by="host-2", to="host-1")
 
     with scene.suffering("host-3", "restart_empty"):
         pushes.release()
         drops.release()
-        await_release(scene, by="host-1", to="host-3")
-        scene.work_until("the empty backup's host asks host-1", lambda: checks.held)
+        entries = Hold(scene, StreamData, by="host-1")
+        scene.simulator.advance_until(  # Callers would wait for host-2 meanwhile.
+            lambda: checks.held and State.LEAVING in map(get_state, doubled), within=10
+        )
         checks.release()
+        scene.simulator.advance(0.05)
+        entries.release()
 
 
 def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_receiver_died(world):

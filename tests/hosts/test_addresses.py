@@ -37,3 +37,46 @@ def test_an_ipv6_only_pod_needs_no_extra_settings(tmp_path):
     )
 
     assert "[fd00:1::5]:7946\n" == found.stdout
+
+
+TWO_NETWORKS = """
+ip link set lo up
+ip link add public type veth peer name private
+ip link set public up; ip link set private up
+ip addr add 172.18.0.5/24 dev public
+ip addr add 10.1.0.5/24 dev private
+ip -6 addr add fd00:1::5/64 dev private nodad
+ip route add default via 172.18.0.1
+exec "$@"
+"""
+NAMED_SEEDS = """
+import sys, meshcache
+from meshcache.discovery import seeds
+seeds.getaddrinfo = lambda *_, **__: [(0, 0, 0, "", (ip,)) for ip in sys.argv[1:]]
+node = meshcache.start(preset="lan", secret="a secret of the cluster", seeds="dns://a")
+print(node.me.address)
+"""
+
+
+@pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        ("10.1.0.5 10.1.0.6", "10.1.0.5"),
+        ("fd00:1::6", "[fd00:1::5]"),
+        ("fd00:1::6 fd00:1::7 10.1.0.6", "10.1.0.5"),
+        ("10.1.0.6 10.1.0.7 172.18.9.9", "172.18.0.5"),
+        ("127.0.1.1", "172.18.0.5"),
+    ],
+)
+def test_a_host_advertises_its_address_towards_the_seeds(tmp_path, answer, expected):
+    command = ["unshare", "--net", "sh", "-c", TWO_NETWORKS, "sh", sys.executable]
+    found = subprocess.run(
+        [*command, "-c", NAMED_SEEDS, *answer.split()],
+        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+
+    assert f"{expected}:7946\n" == found.stdout

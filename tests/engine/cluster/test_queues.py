@@ -87,6 +87,7 @@ def test_an_invalidation_does_not_wait_behind_the_calls_of_the_engine(world):
     mesh = start(world, 9)
     record(mesh, GetTableDigest, drop=lambda *_: True)
     call_all(mesh, Queue.BACKGROUND)
+    mesh.simulator.seats[0].machine.upstreams.by_host.clear()  # So the engine sends.
     began = mesh.simulator.now
 
     call(mesh, "host-0", "ainvalidate_tags", "red")

@@ -137,7 +137,10 @@ def test_the_firewall_is_blamed_only_for_a_closed_port(silent, closed, caplog, u
 @pytest.mark.slow
 def test_doctor_does_not_blame_tls_for_a_late_handshake(silent):
     from meshcache.cli.checks import check_host
+    from meshcache.transport.keys import Keyring
 
     host = MEMBER._replace(address=silent, data_address=silent)
 
-    assert ["slow host"] == [each.check for each in check_host([host], [bytes(32)])]
+    assert ["slow host"] == [
+        each.check for each in check_host([host], Keyring(bytes(32)))
+    ]
