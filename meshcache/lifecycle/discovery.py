@@ -18,6 +18,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import chain
 from typing import Final, final
 
 from meshcache.clock import NEVER, monotonic
@@ -29,6 +30,7 @@ from meshcache.discovery.seeds import addresses_of
 from meshcache.errors import ConfigError
 from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member
+from meshcache.runtime.tickets import ChangeNotifier
 from meshcache.threads import allocate_lock, start_thread
 
 LOOKUP_RETRY_DELAY: Final = 1.0
@@ -83,7 +85,8 @@ class Discovery:
         self.next_sibling: str | None = None
         self._me: Member | None = None
         self._registered = False
-        self._has_looked_up = self._is_resolving = False
+        self._has_looked_up = self._is_resolving = self._has_thread = False
+        self._lookups = ChangeNotifier()
         self._began = monotonic()
         self._last: tuple[set[str], bool] | None = None
         self._failing: set[object] = set()
@@ -109,14 +112,34 @@ class Discovery:
         """Whether the first lookup of the seeds is still running."""
         return bool(self._seeds) and self._last is None
 
+    def list_destinations(self, store: int, timeout: float) -> list[str]:
+        """Begin to resolve the seeds before `start`, and return their addresses.
+
+        If a name server is slow or knows none, a process that joins a running host gets
+        the addresses of its siblings instead, so that it advertises the same as they.
+        """
+        alive = (
+            self._directory.list_alive() if self._directory and self._has_names else ()
+        )
+        siblings = [record.address for record in alive if record.store == store]
+        self._begin_lookups()
+        limit = min(timeout, MIN_LOOKUP_PAUSE) if siblings else timeout
+        self._lookups.wait_for(lambda: self._has_looked_up, limit)
+        numeric = map(addresses_of, filter(is_numeric, self._seeds))
+        return [*chain(*numeric, *self._answers.copy().values())] or siblings
+
     def start(self, me: Member) -> None:
         """Register in the directory, and begin to resolve the seeds."""
         self._me = me
         self._register()
-        if self._has_names:
-            self._join = start_thread("seeds", self._run_seed_thread)
-        else:
+        self._begin_lookups()
+
+    def _begin_lookups(self) -> None:
+        if not self._has_names:
             self._resolve_seeds()
+        elif not self._has_thread:
+            self._has_thread = True
+            self._join = start_thread("seeds", self._run_seed_thread)
 
     def stop_lookups(self, timeout: float) -> None:
         """End the thread of the seeds, without waiting for a lookup that is running."""
@@ -222,6 +245,7 @@ class Discovery:
         for number, seed in enumerate(self._seeds):
             self._resolve_seed(number, seed)
         self._is_resolving, self._has_looked_up = False, True
+        self._lookups.notify_all()
         self._report_addresses()
 
     def _find_interval(self) -> float:

@@ -18,7 +18,6 @@ from meshcache.config.timers import (
     UNREACHABLE_TIMEOUT,
 )
 from meshcache.discovery.directory import Directories, NodeRecord
-from meshcache.discovery.routes import list_destinations
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.effects import Changed, Effect, Outbid
@@ -81,6 +80,7 @@ class ClusterRunner(Runner):
         self._update_rank()
         self._on_event = on_event
         self._starting = ChangeNotifier()
+        self._destinations: list[str] = []
         self._startup: BaseException | None = None
         self._started = False
         self._moving = False
@@ -114,19 +114,25 @@ class ClusterRunner(Runner):
             self._allowance = GrowthAllowance(handle.store, handle.path)
             self._allowance.renew()
             self._first_write = self._find_last_write()
-            directory, store = _directory(self._config), handle.store.shared.host
             self._discovery = Discovery(
-                self._config, directory, self._report_addresses, self._report_death
+                self._config,
+                _directory(self._config),
+                self._report_addresses,
+                self._report_death,
             )
-            self._destinations = list_destinations(self._config, directory, store)
+            if self._config.bind_address.wildcard and not self._config.advertise:
+                self._destinations = self._discovery.list_destinations(
+                    handle.store.shared.host, self._config.request_timeout
+                )
             self._join = start_thread("io", self._run_io_thread)
             self._await_start()
         except BaseException as error:
             self._startup = error  # An I/O thread that is still starting sees this.
             if hasattr(self, "_driver"):
                 self._driver.stop(SOCKET_CLOSE_TIMEOUT)
-            if hasattr(self, "_join"):
+            if hasattr(self, "_discovery"):
                 self._stop_maintenance(SOCKET_CLOSE_TIMEOUT)
+            if hasattr(self, "_join"):
                 self._join(2 * SOCKET_CLOSE_TIMEOUT)
             handle.leave()
             raise

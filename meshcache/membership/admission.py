@@ -73,20 +73,43 @@ class AddressCheck:
 
     Attributes:
         confirmed: whether one has connected.
-        is_advertised: whether one has at its advertised address, not only at a seed.
     """
 
-    __slots__ = ("_core", "_until", "confirmed", "is_advertised")
+    __slots__ = ("_core", "_unlisted_until", "_until", "confirmed")
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._until: float | None = None  # None while the node is alone.
-        self.confirmed = self.is_advertised = False
+        self._unlisted_until: float | None = None
+        self.confirmed = False
+
+    def check_list(self, reply: PushPull) -> None:
+        """Emit `Unreached` once if the lists of other hosts keep lacking this node.
+
+        Siblings can connect to it, and so can hosts that have it as a seed, even if its
+        advertised address is wrong.
+        """
+        core, me = self._core, self._core.roster.me
+        if reply.sender.store == me.store or not me.weight or self._until == NEVER:
+            return
+        if any(member[:2] == me[:2] for member in reply.members):
+            self.record_listing(reply.sender)
+        elif self._unlisted_until is None:
+            seconds = WARN_AFTER_ATTEMPTS * core.settings.probe_interval
+            self._unlisted_until = core.now + seconds
+        elif core.now >= self._unlisted_until:
+            self._until = NEVER
+            core.out.append(Unreached(me.address))
+
+    def record_listing(self, sender: Member) -> None:
+        """Note that a member lists this node."""
+        if sender.store != self._core.roster.me.store:
+            self._unlisted_until = NEVER
 
     def warn_if_unreached(self) -> None:
-        """Emit `Unreached` once if there are members but none has used this address."""
+        """Emit `Unreached` once if there are members but none has connected."""
         core, me = self._core, self._core.roster.me
-        if self.is_advertised or not me.weight:
+        if self.confirmed or not me.weight:
             return
         if not core.roster.live():
             self._until = None

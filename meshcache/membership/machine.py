@@ -291,8 +291,6 @@ class Swim:
             # A ping arrives on a connection that its sender has opened.
             self._reachability.confirmed = True
             self._core.out.append(Reached())
-        if _is_for_member(message) and self._view.knows(sender):
-            self._reachability.is_advertised = True
         if self._is_proven(message) or self._view.knows(sender):
             self._view.apply_report(sender)
             self._view.restore_link(sender.node_id, sender.epoch)
@@ -550,6 +548,7 @@ class Swim:
             members += self._core.roster.live()
         else:
             self._synced = True
+            self._reachability.check_list(message)
             self._seeds.turns.end(message.sender.address, self._core.now)
         if members or message.answer:
             for part in self._make_push_pull(members, answer=False):
@@ -723,6 +722,7 @@ class Swim:
         if ack.checksum == self.checksum:
             self._sync_delay = _SYNC_DELAY
             self._synced = True
+            self._reachability.record_listing(ack.sender)
         elif asked or core.now >= self._sync_at:
             self._sync_at = core.now + self._sync_delay
             slowest = self.settings.push_pull_interval
@@ -773,16 +773,6 @@ class Swim:
             self._pass_minor_news()
         effects, core.out = core.out, []
         return effects
-
-
-def _is_for_member(message: Control) -> bool:
-    """Return whether a message was sent to an advertised address, and not to a seed."""
-    match message:
-        case Ping():
-            return bool(message.target)
-        case PushPull():
-            return message.answer
-    return isinstance(message, Gossip | PingReq)
 
 
 # --- Split the member list into parts that fit in control frames --------------------

@@ -160,7 +160,8 @@ class BackupTable:
         tokens: for each partition, a digest of the token that its backups have.
         since: for a backup, its owner's version when that last served the partition.
             For any other partition, the version at which this host has received it.
-        states: the `BackupState` of each backup that this host keeps.
+        states: the `BackupState` of each backup that this host keeps. A leaving
+            partition is `COMPLETE` only if it was a backup when it was released.
         unchecked: the partitions that a dead host has left here, until they have been
             compared with the other hosts' backups.
     """

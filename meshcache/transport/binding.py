@@ -13,6 +13,7 @@ from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import closing, suppress
+from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
 from meshcache.config.address import parse
@@ -86,7 +87,9 @@ def find_address_towards(destinations: Iterable[str]) -> str | None:
     reach, or if none has a route. IPv4 is preferred.
     """
     hosts = (each.host for each in map(parse, destinations) if not each.loopback)
-    found = Counter(filter(None, map(_find_source, hosts)))
+    sources = {host: _find_source(host) for host in hosts}
+    others = [source for host, source in sources.items() if source != host]
+    found = Counter(filter(None, others or map(_find_source_beside, sources)))
     if not found or _find_default_source() in found:
         return None
     return min(found, key=lambda address: (":" in address, -found[address], address))
@@ -105,6 +108,14 @@ def find_default_address() -> str:
             "address from; set advertise= to the address that peers can reach"
         )
     return found
+
+
+def _find_source_beside(own: str) -> str | None:
+    """Return the source of the route to a neighbour of one of this machine's addresses.
+
+    That address itself may be a virtual one, which moves or which every host has.
+    """
+    return _find_source(str(ip_address(own) + 1))
 
 
 def _find_default_source() -> str | None:

@@ -25,7 +25,7 @@ from meshcache.model import store_of
 from meshcache.operations import writes
 from meshcache.sets import both, members
 from meshcache.store.backups import BackupState
-from meshcache.store.partitions import State
+from meshcache.store.partitions import State, unpack
 from meshcache.store.recovery.purge import _view_entries
 from meshcache.store.stream import apply_blocks
 from meshcache.testing.invariants import InvariantBroken
@@ -42,6 +42,7 @@ from meshcache.wire.replication import (
     AssignBackups,
     BackupsCompared,
     CompareBackups,
+    DescribeBackups,
     PushVersioned,
     StreamData,
     StreamOpened,
@@ -302,17 +303,19 @@ def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(worl
 def test_an_unfinished_backup_does_not_overrule_a_complete_one_that_was_released(world):
     scene = Scene(world, "shutdown", 1)
     pushes = Hold(scene, PushVersioned, by="host-3")
-    drops = Hold(scene, AssignBackups, PartitionsTaken, by="host-3", to="host-1")
+    kinds = AssignBackups, DescribeBackups, PartitionsTaken
+    drops = Hold(scene, *kinds, by="host-3", to="host-1")
+    old, new = (scene.store(host).backups for host in ("host-1", "host-2"))
 
     def list_doubled():
-        old, new = (list_backups(scene, on, "host-3") for on in ("host-1", "host-2"))
-        states = [scene.store(host).backups.states for host in ("host-1", "host-2")]
-        wanted = [BackupState.COMPLETE, BackupState.FILLING]
-        return [p for p in {*old} & {*new} if [each[p] for each in states] == wanted]
+        on_1, on_2 = (list_backups(scene, on, "host-3") for on in ("host-1", "host-2"))
+        wanted = BackupState.COMPLETE, BackupState.FILLING
+        found = (p for p in {*on_1} & {*on_2} if old.since[p] < new.since[p])
+        return [p for p in found if (old.states[p], new.states[p]) == wanted]
 
     scene.work_until(
         "host-3 has a complete backup and an empty one of many partitions",
-        lambda: len(list_doubled()) > 500 and not scene.mesh.held("host-1"),
+        lambda: len(list_doubled()) > 100 and not scene.mesh.held("host-1"),
     )
     doubled, get_state = list_doubled(), scene.store("host-1").shared.get_state
     checks = Hold(scene, CompareBackups, by="host-2", to="host-1")
@@ -321,12 +324,39 @@ def test_an_unfinished_backup_does_not_overrule_a_complete_one_that_was_released
         pushes.release()
         drops.release()
         entries = Hold(scene, StreamData, by="host-1")
-        scene.simulator.advance_until(  # Callers would wait for host-2 meanwhile.
-            lambda: checks.held and State.LEAVING in map(get_state, doubled), within=10
+        verdicts = Hold(scene, BackupsCompared, by="host-1", to="host-2")
+        wait = partial(scene.simulator.advance_until, within=10, every=0.005)
+        wait(lambda: checks.held and State.LEAVING in map(get_state, doubled))
+        checks.release()
+        wait(lambda: verdicts.held)
+        unmerged = {p for each in verdicts.messages for p in unpack(each.unmerged)}
+        verdicts.release()
+        entries.release()
+
+    assert set() == unmerged.intersection(doubled)
+
+
+def test_a_released_empty_backup_does_not_overrule_the_source_of_a_dead_owner(world):
+    scene = Scene(world, "shutdown", 1)
+    holds = begin_unprotected_handover(scene)
+    old, new = (scene.store(host) for host in ("host-1", "host-0"))
+
+    def list_doubled():
+        backups = list_backups(scene, "host-0", "host-3")
+        later = (p for p in backups if old.backups.since[p] < new.backups.since[p])
+        return [p for p in later if old.shared.get_state(p) is State.LEAVING]
+
+    scene.work_until("host-3 has described its empty backups", list_doubled)
+    empty, get_state = list_doubled(), new.shared.get_state
+    checks = Hold(scene, CompareBackups, by="host-1", to="host-0")
+
+    with scene.suffering("host-3", "restart_empty"):
+        for hold in holds:
+            hold.release()
+        scene.simulator.advance_until(
+            lambda: checks.held and State.LEAVING in map(get_state, empty), within=10
         )
         checks.release()
-        scene.simulator.advance(0.05)
-        entries.release()
 
 
 def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_receiver_died(world):

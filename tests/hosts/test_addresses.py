@@ -46,6 +46,9 @@ ip link set public up; ip link set private up
 ip addr add 172.18.0.5/24 dev public
 ip addr add 10.1.0.5/24 dev private
 ip -6 addr add fd00:1::5/64 dev private nodad
+ip addr add 10.96.0.10/32 dev lo
+ip addr add 100.64.0.5/32 dev private
+ip route add 100.64.9.9/32 dev private src 100.64.0.5
 ip route add default via 172.18.0.1
 exec "$@"
 """
@@ -67,6 +70,9 @@ print(node.me.address)
         ("fd00:1::6 fd00:1::7 10.1.0.6", "10.1.0.5"),
         ("10.1.0.6 10.1.0.7 172.18.9.9", "172.18.0.5"),
         ("127.0.1.1", "172.18.0.5"),
+        ("10.1.0.5", "10.1.0.5"),
+        ("10.96.0.10", "172.18.0.5"),  # A virtual address that every host has.
+        ("100.64.0.5 100.64.9.9", "100.64.0.5"),  # A tunnel with a route for each peer.
     ],
 )
 def test_a_host_advertises_its_address_towards_the_seeds(tmp_path, answer, expected):

@@ -53,7 +53,7 @@ class Site:
         }
 
     def start(self, host, prelude="", **environ):
-        with (self.lab.folder / f"{host}.log").open("w") as log:
+        with (self.lab.folder / f"{host}.log").open("a") as log:
             self.processes[host] = process = subprocess.Popen(
                 [
                     *self.lab.network.prefix(host),

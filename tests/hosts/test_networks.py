@@ -79,15 +79,16 @@ def test_hosts_meet_on_the_private_network_of_their_seeds(site):
 def test_the_first_warnings_and_the_doctor_name_an_unreachable_address(site, until):
     add_public_networks(site)
     site.start(1, **ON_ALL_ADDRESSES)
-    site.start(2, MESHCACHE_SEEDS="", **ON_ALL_ADDRESSES)  # Nothing tells it better.
+    for _ in range(2):  # Its workers reach each other, and no seed tells them better.
+        site.start(2, MESHCACHE_SEEDS="", **ON_ALL_ADDRESSES)
 
     until(lambda: site.read_log(1) and site.read_log(2), 60)
 
     for host in 1, 2:
         first, *_ = site.read_log(host).splitlines()
         assert "advertise=" in first
-        assert "172.18.2.15:7946" in first
-    assert "advertises 172.18.2.15:7946" in site.diagnose()["advertise"]
+        assert "172.18.2.15:" in first
+    assert "advertises 172.18.2.15:" in site.diagnose()["advertise"]
 
 
 @pytest.mark.parametrize(

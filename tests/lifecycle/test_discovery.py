@@ -70,3 +70,44 @@ def test_a_new_answer_is_reported_without_a_scan(machine, until):
     machine.answer = ["127.0.0.8:1"]
 
     until(lambda: machine.found[-1] == [SIBLING, "127.0.0.8:1"])
+
+
+@pytest.fixture
+def make_discovery(tmp_path):
+    """Make the discovery of a node whose machine runs one on store 9, and one on 8."""
+    path, made = tmp_path / "user" / "cluster", []
+    others = [Directories([path]), Directories([path])]
+    others[0].register(NodeId(b"b" * 16), 2, "10.0.0.5:1", 2, 9)
+    others[1].register(NodeId(b"c" * 16), 2, "10.0.0.6:1", 2, 8)
+
+    def make(*seeds):
+        parts = Config(seeds=seeds), Directories([path]), print, print
+        made.append(discovery.Discovery(*parts))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.stop_lookups(PATIENCE)
+    for each in (*made, *others):
+        each.unregister()
+
+
+def test_the_lookup_that_chooses_the_address_is_not_repeated(make_discovery):
+    calls = []
+    node = make_discovery("10.0.0.1", lambda: calls.append(1) or ["[fd00::2]:1"])
+
+    found = node.list_destinations(7, PATIENCE)
+    node.start(ME)
+
+    assert ({"10.0.0.1:7946", "[fd00::2]:1"}, [1]) == ({*found}, calls)
+
+
+@pytest.mark.parametrize(("store", "expected"), [(9, ["10.0.0.5:1"]), (7, [])])
+def test_without_an_answer_a_node_follows_its_siblings(make_discovery, store, expected):
+    answers = threading.Event()
+    node = make_discovery(lambda: [SEED] * answers.wait(PATIENCE))
+
+    found = node.list_destinations(store, 0.01)
+    answers.set()
+
+    assert expected == found

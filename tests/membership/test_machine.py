@@ -1285,6 +1285,22 @@ def test_members_known_from_the_start_get_the_full_time_to_connect(story, ann):
     assert [tale.me.address] == unreached(tale.until(tale.now + 100))
 
 
+@pytest.mark.parametrize("has_agreed", [False, True])
+def test_a_node_that_other_hosts_never_list_reports_it_once(story, member, has_agreed):
+    ann = member("ann", store=7)
+    tale, told = story(suspicion_alpha=20), []
+    tale.hears(tale.gossip(ann))
+    tale.hears(ping_to(tale.me, ann))
+    if has_agreed:
+        tale.hears(Ack(1, ann, ann.node_id, tale.swim.checksum, ()))
+
+    for _ in range(5):
+        told += unreached(tale.hears(PushPull(ann, False, False, ())))
+        tale.now += 4
+
+    assert [tale.me.address] * (not has_agreed) == told
+
+
 def test_a_node_that_a_member_has_connected_to_reports_nothing(story, ann):
     tale = story(ann)
     tale.hears(ping_to(tale.me, ann))

@@ -261,6 +261,27 @@ def test_a_rolling_upgrade_and_rollback_keep_the_entries(
         change(running[-1])
 
 
+@pytest.mark.release
+def test_both_releases_keep_the_entries_through_deaths_and_joins(start, previous):
+    options = {"own_host": True, "replicas": 1}
+    running = [start(release, **options) for release in (previous, CHECKOUT) * 3]
+    settle(*running)
+    populate(running[0])
+
+    steps = [
+        (CHECKOUT, expect_populated, invalidate),
+        (previous, expect_invalidated, populate),
+    ]
+    for release, check, change in steps:
+        running.pop(2).process.kill()  # It has the other release.
+        settle(*running)
+        running.append(start(release, **options))
+        settle(*running)
+        for application in running:
+            check(application)
+        change(running[-1])
+
+
 @pytest.mark.parametrize(
     "native", ["yes", pytest.param("no", marks=pytest.mark.release)]
 )

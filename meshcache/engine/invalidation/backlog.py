@@ -191,4 +191,6 @@ class Backlogs:
                 return ApplyBacklog(*head, int(age * 1000), (*versions,), (*records,))
             return ApplyInvalidations(*head, 0, (*records,))
 
-        self._calls.request(peer, build, answered, queue=Queue.BACKGROUND)
+        # A relay goes to one host, and the stop that sends it cannot wait.
+        queue = None if delivery is Delivery.RELAY else Queue.BACKGROUND
+        self._calls.request(peer, build, answered, queue=queue)

@@ -637,6 +637,8 @@ class PartitionManager:
                     self._lineage.reset(partition)
                 self._ledger.begin_tenure(partition)
                 self._ledger.clear_marks(partition)
+                if table.states[partition] == BackupState.FILLING:
+                    table.states[partition] = BackupState.COMPLETE  # See `states`.
                 word = apply_event(word, PartitionEvent.GIVE)
             if row is not None:
                 table.record_receiver(partition, row)

@@ -55,15 +55,16 @@ class Holding(NamedTuple):
         rank: that of its own backup, if the same dead owner has sent it.
         is_later: whether it has received the partition since that owner served it.
         is_orphaned: whether its own backup has lost its owner.
-        was_backup: whether it has handed the partition to the dead owner, or has had a
-            complete backup and released that since. Serving a partition ends both.
+        was_released: whether it has handed the partition to the dead owner.
+        was_backup: whether it has released a backup, without having served it.
     """
 
     state: State
     rank: BackupRank | None
     is_later: bool
     is_orphaned: bool
-    was_backup: bool
+    was_released: bool
+    was_backup: bool = False
 
 
 class Verdict(Enum):
@@ -84,9 +85,11 @@ def judge_orphan(orphan: BackupRank, here: Holding) -> Verdict:
         return Verdict.OBSOLETE if is_better else Verdict.USABLE
     if here.state not in {State.HELD, State.LEAVING}:
         return Verdict.USABLE
+    if here.was_backup and orphan.state > BackupState.COMPLETE:
+        return Verdict.USABLE  # The dead owner's source has all that this backup had.
     if here.is_later:
         return Verdict.OBSOLETE
-    was_backup = here.state is State.LEAVING and here.was_backup
-    if was_backup and orphan.state == BackupState.FILLING:
+    has_writes = here.state is State.LEAVING and (here.was_released or here.was_backup)
+    if has_writes and orphan.state == BackupState.FILLING:
         return Verdict.USABLE  # Every write of the dead owner has reached this host.
     return Verdict.UNMERGED

@@ -239,7 +239,8 @@ class Orphans:
                 rank if same_owner[partition] else None,
                 is_later=table.since[partition] > since,
                 is_orphaned=self._ledger.is_orphaned(partition),
-                was_backup=partition in released or rank.state == BackupState.COMPLETE,
+                was_released=partition in released,
+                was_backup=rank.state == BackupState.COMPLETE,
             )
             orphan = BackupRank(state, request.term, request.store)
             found[judge_orphan(orphan, here)].append(partition)

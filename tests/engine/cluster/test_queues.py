@@ -13,7 +13,7 @@ from meshcache.model import State
 from meshcache.testing.network import Conditions
 from meshcache.wire.handover import ClaimPartitions
 from meshcache.wire.messages import GetTableDigest, Gossip, Ping, TableDigest
-from meshcache.wire.recovery import ApplyInvalidations, CheckStanding
+from meshcache.wire.recovery import ApplyInvalidations, CheckStanding, Delivery
 from tests.engine.calls import KEYS, OLD, call, settle
 
 pytestmark = pytest.mark.slow
@@ -248,3 +248,21 @@ def test_all_owners_share_a_host_s_attempt_to_reach_a_silent_one(world):
     mesh.simulator.advance(0.3)
 
     assert ([(0, 1)], [True] * 10) == (sent, results)
+
+
+def test_a_stopping_host_does_not_wait_for_a_newcomer_to_take_its_outbox(large):
+    record(large, ApplyInvalidations, drop=lambda sender, _: sender == 16)
+    new, seat, done = large.add_worker("new"), large.simulator.seats[0], []
+    large.simulator.advance(1.0)
+
+    def relay(engine, now):
+        engine._context.advance(now)
+        peer = engine._cluster.peers.get(new.me.node_id)
+        backlogs = engine._invalidations.replayer._backlogs
+        backlogs.send(peer, [], Delivery.RELAY, done.append)
+        return engine._pop_effects()
+
+    large.runtime(seat)._driver.post(relay)
+    large.simulator.advance(0.1)
+
+    assert [True] == done

@@ -19,6 +19,7 @@ from meshcache.wire.replication import Writer
 CUT_OFF = SkipEvidence(False, has_heard_others=False, needs_witness=True)
 HEARD = CUT_OFF._replace(has_heard_others=True)
 COMPLETE = BackupRank(BackupState.COMPLETE, term=5, store=1)
+SOURCE = COMPLETE._replace(state=COMPLETE.state + 1)  # It was released to the owner.
 FILLING = BackupRank(BackupState.FILLING, term=9, store=2)
 
 
@@ -49,8 +50,11 @@ def test_an_owner_in_doubt_lets_only_its_own_writers_skip(evidence, writer, may_
         (COMPLETE, State.AWAY, {"is_later": True}, "USABLE"),
         (COMPLETE, State.HELD, {"is_later": True}, "OBSOLETE"),
         (COMPLETE, State.HELD, {}, "UNMERGED"),
-        (COMPLETE, State.LEAVING, {"was_backup": True}, "UNMERGED"),
+        (COMPLETE, State.LEAVING, {"was_released": True}, "UNMERGED"),
+        (FILLING, State.LEAVING, {"was_released": True}, "USABLE"),
         (FILLING, State.LEAVING, {"was_backup": True}, "USABLE"),
+        (SOURCE, State.LEAVING, {"is_later": True}, "OBSOLETE"),
+        (SOURCE, State.LEAVING, {"is_later": True, "was_backup": True}, "USABLE"),
     ],
 )
 def test_only_the_best_backup_of_a_dead_owner_is_kept(orphan, state, facts, verdict):
