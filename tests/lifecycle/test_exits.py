@@ -113,6 +113,24 @@ def test_a_warning_of_the_stop_reaches_a_handler_before_that_is_closed(
     assert "They are lost" in (tmp_path / "log").read_text()
 
 
+IMPORT_AT_EXIT = """
+import atexit, logging.handlers
+
+buffer = logging.handlers.MemoryHandler(9, target=logging.FileHandler("log"))
+logging.root.addHandler(buffer)
+logging.warning("buffered")
+atexit.register(lambda: __import__("meshcache").Cache("exits").incr("all"))
+"""
+
+
+def test_a_first_import_in_an_exit_handler_leaves_the_logs_flushed(tmp_path, environ):
+    command = [sys.executable, "-c", IMPORT_AT_EXIT]
+
+    subprocess.run(command, env=environ, cwd=tmp_path, check=True)
+
+    assert "buffered" in (tmp_path / "log").read_text()
+
+
 STUCK_HANDLER = """
 import atexit, sys
 atexit.register(sys.stdin.read)

@@ -11,6 +11,7 @@ import atexit
 import logging
 import os
 import sys
+import threading
 from collections.abc import Callable
 from functools import cache
 from typing import Final, NoReturn, TypeAlias, final
@@ -65,6 +66,8 @@ def call_at_exit(stop: _Hook) -> None:
 
     atexit.unregister(logging.shutdown)  # The stop may have to warn.
     atexit.register(begin_exit)
+    if not threading.main_thread().is_alive():  # It may be too late for begin_exit.
+        atexit.register(id, Last())
 
 
 def follow_server(stop: _Hook, stop_job: _Hook, pause: _Hook, drain: _Hook) -> None:
