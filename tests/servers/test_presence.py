@@ -134,6 +134,8 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
         until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 90)
     until(lambda: is_listening(address), 90)
     until(lambda: count_owners(other) == 1 + nodes and other.settled, 90)
+    if name == "gunicorn-asgi":  # uvloop drops a signal that comes before it runs.
+        until(lambda: read_log(shop).count("ASGI server listening") == nodes, 60)
     things = fill(other)
 
     with ExitStack() as stack:
