@@ -45,6 +45,7 @@ from meshcache.store.layout import (
     PAGE,
     PROCESSES,
     RESERVATIONS,
+    SEGMENTS,
     SMALL,
     WATCHERS,
     Layout,
@@ -79,12 +80,16 @@ class Size(NamedTuple):
     def fit(self, folder: Path, present: int = 0) -> Size:
         """Return what the memory allows a store that has *present* bytes.
 
-        The default size stays, because no process would ask for the rest later.
+        The default size stays, because no process would ask for the rest later. A
+        smaller store gets fewer segments, because a value must fit into one.
         """
         if not self.is_required:
             return self
         least = present or self.segments * SEGMENT_BYTES_MIN
-        return self._replace(max_bytes=fit_size(folder, self.max_bytes, least))
+        size, count = fit_size(folder, self.max_bytes, least), self.segments
+        while count > SEGMENTS and count * self.max_bytes > self.segments * size:
+            count //= 2
+        return self._replace(max_bytes=size, segments=count)
 
 
 class _Unusable(Exception):

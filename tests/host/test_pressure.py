@@ -109,6 +109,16 @@ def test_a_store_takes_nearly_all_room_if_its_reservations_need_that(
     assert 65_000_000 == fit_size(tmp_path, 256_000_000, 0)
 
 
+@pytest.mark.slow
+def test_a_reduced_store_still_takes_a_value_of_an_eighth(monkeypatch, make_node):
+    monkeypatch.setattr(memory, "read_free_space", lambda _: 64 << 20)
+    node = make_node(max_bytes="512MB", max_value_bytes="10MB", near_entries=0)
+
+    node.cache("reports").set("large", bytes(6_000_000))
+
+    assert bytes(6_000_000) == node.cache("reports").get("large")
+
+
 def test_a_file_system_without_a_size_sets_no_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(
         os, "statvfs", lambda _: os.statvfs_result([4096] * 2 + [0] * 8)
