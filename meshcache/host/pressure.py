@@ -9,7 +9,7 @@ from typing import Final
 
 from meshcache.clock import monotonic
 from meshcache.config.units import show_size
-from meshcache.host.room import describe_limit, fit_size, make_ring_reserver
+from meshcache.host.room import describe_limit, is_reduced, make_ring_reserver
 from meshcache.host.stores import StoreHandle
 from meshcache.logs import Logger
 from meshcache.store.accounts import hash_cache
@@ -60,10 +60,7 @@ def _find_limit(handle: StoreHandle) -> str:
     store, path = handle.store, handle.path
     if path is None:
         return ""
-    wanted, present = store.wanted_bytes, store.shared.max_bytes
-    is_short = (
-        any(map(has_cap, store.headers)) or fit_size(path, wanted, present) < wanted
-    )
+    is_short = any(map(has_cap, store.headers)) or is_reduced(path, store)
     return describe_limit(path) if is_short else ""
 
 

@@ -62,6 +62,12 @@ def fit_size(folder: Path, wanted: int, present: int) -> int:
     return size if size > _LEAST_GAIN * present else present
 
 
+def is_reduced(folder: Path | None, store: Store) -> bool:
+    """Return whether the room keeps a store below the size that this process wants."""
+    wanted, present = store.wanted_bytes, store.shared.max_bytes
+    return folder is not None and fit_size(folder, wanted, present) < wanted
+
+
 def describe_limit(folder: Path) -> str:
     """Return the limit that keeps a store from growing, as the object of a sentence."""
     try:

@@ -29,6 +29,7 @@ from meshcache.host.names import supersede_other_secrets
 from meshcache.host.pressure import has_cap, manage_memory
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import resize_if_needed
+from meshcache.host.room import is_reduced
 from meshcache.lifecycle.attached import Runner
 from meshcache.lifecycle.discovery import Discovery
 from meshcache.lifecycle.driver import Driver
@@ -113,6 +114,7 @@ class ClusterRunner(Runner):
             self._clock.update(handle.store)
             self._allowance = GrowthAllowance(handle.store, handle.path)
             self._allowance.renew()
+            self._was_reduced = is_reduced(handle.path, handle.store)
             self._first_write = self._find_last_write()
             self._discovery = Discovery(
                 self._config,
@@ -352,6 +354,9 @@ class ClusterRunner(Runner):
         self.runtime.store.follow_resizes()
         self._transport.update_server()
         self._allowance.renew()
+        if self._was_reduced:  # A shortage at the start must not fix the host's share.
+            weight = self._handle.weight
+            self._driver.post(lambda engine, now: engine.raise_weight(weight, now))
 
     def _follow_clock(self) -> None:
         if self._clock.update(self.runtime.store):

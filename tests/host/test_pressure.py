@@ -119,6 +119,31 @@ def test_a_reduced_store_still_takes_a_value_of_an_eighth(monkeypatch, make_node
     assert bytes(6_000_000) == node.cache("reports").get("large")
 
 
+@pytest.mark.slow
+def test_a_host_gets_its_share_of_the_keys_once_its_memory_is_free(
+    tmp_path, monkeypatch, make_node, until
+):
+    def read_free_space(folder):
+        return free if folder.is_relative_to(short) else 10**9
+
+    free, short = 30_000_000, tmp_path / "short"
+    short.mkdir()
+    monkeypatch.setattr(memory, "read_free_space", read_free_space)
+    settings = {"secret": "a secret for two", "directory": False, "max_bytes": "128MB"}
+    first = make_node(seeds="127.0.0.1:1", **settings)
+    second = make_node(seeds=first.me.address, runtime_dir=short, **settings)
+    until(lambda: [1, 8] == sorted(m.weight for m in first.members()), 30)
+    until(lambda: first.settled and second.settled, 30)
+    values = {key: key for key in range(500)}
+    second.cache("things").set_many(values)
+
+    free = 10**9
+
+    until(lambda: second.stats()["caches"]["things"]["entries"] > 150, 30)
+    assert [8, 8] == [member.weight for member in first.members()]
+    assert values == first.cache("things").get_many(values)
+
+
 def test_a_file_system_without_a_size_sets_no_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(
         os, "statvfs", lambda _: os.statvfs_result([4096] * 2 + [0] * 8)
