@@ -589,6 +589,12 @@ class Lifecycle:
 
     def attach(self, region: Attached) -> Runtime | None:
         """Bind *region* to the current runtime and all later ones; return it."""
+        runtime = self._attach(region)
+        if runtime is None and self._join_leave:  # It has stopped us since the wait.
+            return self._attach(region)
+        return runtime
+
+    def _attach(self, region: Attached) -> Runtime | None:
         self._await_leave()
         with self._lock:
             self._attached.add(region)

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshcache import Cache, Node
 from meshcache.clock import NEVER
 from meshcache.lifecycle import lifecycle
 from meshcache.lifecycle.servers import gunicorn, notices, uvicorn
@@ -220,3 +221,24 @@ def test_raise_signal_still_behaves_like_a_builtin(monkeypatch):
 
     assert signal.raise_signal is Sender().send
     assert signal.raise_signal is pickle.loads(pickle.dumps(signal.raise_signal))
+
+
+def test_a_write_waits_for_a_leave_that_begins_during_its_own_wait(monkeypatch):
+    node = Node(bind="127.0.0.1:0", cluster=f"leave-{os.getpid()}", linger=0).start()
+    wait = node._await_leave
+
+    def end_leave(_timeout):
+        node._stopped = False
+
+    def begin_leave():
+        monkeypatch.setattr(node, "_await_leave", wait)
+        node.stop()
+        node._join_leave = end_leave
+
+    monkeypatch.setattr(node, "_await_leave", begin_leave)
+    try:
+        Cache("things", node=node).set("key", 1)
+
+        assert 1 == Cache("things", node=node).get("key")
+    finally:
+        node.stop()
