@@ -300,6 +300,54 @@ def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(worl
         checks.release()
 
 
+def test_an_empty_backup_does_not_overrule_a_source_that_met_the_new_host_first(world):
+    scene = Scene(world, "shutdown", 1)
+    holds = begin_unprotected_handover(scene)
+    checks = Hold(scene, CompareBackups, to="host-1")
+    verdicts = Hold(scene, BackupsCompared, by="host-1")
+    source, dead = scene.store("host-1"), scene.store("host-3").shared.host
+    released = source.backups.list_released_to(
+        source.backups.find_row(dead),
+        members(States(source.shared.read_floors()).leaving),
+    )
+    scene.simulator.start(seeds=(0,))
+    scene.mesh.find_each_other()
+    scene.work_until("host-1 lists the new host", lambda: source.shared.host_count == 4)
+
+    with scene.suffering("host-3", "kill"):
+        for hold in holds:
+            hold.release()
+        await_release(scene, by="host-1", to=scene.simulator.seats[-1].host)
+        scene.work_until("a backup's host asks host-1", lambda: checks.held)
+        checks.release()
+        scene.work_until("host-1 has answered", lambda: verdicts.held)
+        unmerged = {p for each in verdicts.messages for p in unpack(each.unmerged)}
+        verdicts.release()
+
+    assert set() == unmerged.intersection(released)
+
+
+def test_a_host_that_was_cut_off_in_a_handover_stops_serving_at_its_return(world):
+    scene = Scene(world, "quick_restart", 1)
+    entries = Hold(scene, StreamData, to="host-1")
+    count = lambda state: scene.mesh.states("host-1")[state]  # noqa: E731
+    scene.work_until("host-1 waits for entries", lambda: entries.held)
+    scene.first_failure = None
+    scene.idle.add("host-1")
+    scene.uncounted.add("host-1")
+    scene.inflict("host-1", "cut_off")
+    entries.release()
+    shared = scene.store("host-1").shared
+    scene.work_until("it has lost some hosts", lambda: shared.host_count < 4, 20)
+    scene.work_until(
+        "they have replaced it", lambda: scene.store("host-0").shared.host_count == 3
+    )
+    scene.mesh.do(0, scene.renew)
+    assert count(State.ARRIVING)
+
+    scene.recover()
+
+
 def test_an_unfinished_backup_does_not_overrule_a_complete_one_that_was_released(world):
     scene = Scene(world, "shutdown", 1)
     pushes = Hold(scene, PushVersioned, by="host-3")

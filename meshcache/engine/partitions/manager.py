@@ -170,7 +170,7 @@ class PartitionManager:
             row.lost_version = version
             row.rejoin = Rejoin.AT_FAULT if has_heard_others else 0
             row.dead_version = self.store.new_version(wall_ns)
-        yield from self._mark_orphans(dead, lambda: True)
+        yield from self._mark_orphans(dead, lambda: True, version)
 
     def orphan_forgotten(
         self, restarted: int, is_allowed: Callable[[], bool]
@@ -187,7 +187,7 @@ class PartitionManager:
         return self._mark_orphans(restarted, is_allowed)
 
     def _mark_orphans(
-        self, host: int, is_allowed: Callable[[], bool]
+        self, host: int, is_allowed: Callable[[], bool], last_contact: int = 0
     ) -> StoreSteps[list[int]]:
         """Mark a host's backups, and the partitions that it was taking over."""
         table, ledger = self.store.backups, self._ledger
@@ -215,6 +215,8 @@ class PartitionManager:
                 table.unchecked[partition] = True
                 table.states[partition] = BackupState.INHERITED  # It was the backup.
                 ledger.record_sender(partition, host)
+                # A new host may have changed its owner before this one's death.
+                self._lineage.add_gap([partition], last_contact, host)
             return word
 
         return self._transition(backups + released, change)

@@ -21,9 +21,11 @@ from meshcache.engine.cluster.fences import FenceState, begin_return, end_return
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.model import host_id_of
 from meshcache.store.backups import Rejoin
+from meshcache.store.store import StoreSteps
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -43,7 +45,9 @@ class Returns:
         manager: PartitionManager,
         cluster: Cluster,
         dispatch: Dispatch,
+        arrivals: Arrivals,
     ) -> None:
+        self._arrivals = arrivals
         self._context = context
         self._manager = manager
         self._cluster = cluster
@@ -112,6 +116,11 @@ class Returns:
             since = min(since, loss.lost_version)
         return since if store.has_versions_above(since) else 0
 
+    def _make_dormant(self, message: HostReplaced) -> StoreSteps[list[int]]:
+        alone_since = self._find_separation(message)
+        yield from self._arrivals.end_cut_short(message.version)
+        return (yield from self._manager.make_dormant(message.version, alone_since))
+
     def _stop_serving(self, route: Route, message: HostReplaced) -> None:
         context, manager, peers = self._context, self._manager, self._cluster.peers
         refusal = Refused(message.rid, Reason.TIMED_OUT)
@@ -141,7 +150,6 @@ class Returns:
             listed = manager.ownership.hosts().keys()
             for store in {s for s, _ in manager.store.backups.list_backups()} - listed:
                 manager.forget_backups_on(store, message.version)
-            alone_since = self._find_separation(message)
-            context.run(manager.make_dormant(message.version, alone_since), done)
+            context.run(self._make_dormant(message), done)
         else:
             context.reply(route, Acknowledged(message.rid))
