@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -103,7 +104,11 @@ def replace_workers(
     """Have visitors before, meanwhile and afterwards, who notice nothing."""
     with clients.browsing():
         clients.serve(REQUESTS, seconds)
-        old, had = set(server.processes()), server.descriptors()
+        had = 0
+        for _ in range(20):  # gunicorn closes its control socket around each fork.
+            had = max(had, server.descriptors())
+            time.sleep(0.05)
+        old = set(server.processes())
         reload(server)
         clients.until(lambda: not old & set(clients.by))
         clients.serve(REQUESTS, seconds)
