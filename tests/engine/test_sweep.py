@@ -20,7 +20,7 @@ from meshcache.clock import NEVER
 from meshcache.engine.partitions.sets import States
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.errors import PeerUnavailable
-from meshcache.hashing import PARTITIONS
+from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.model import store_of
 from meshcache.operations import writes
 from meshcache.sets import both, members
@@ -52,7 +52,9 @@ from tests.engine.sweep import (
     BUSY_RATE,
     CHANGES,
     FAULT_SECONDS,
+    LOW_RATE,
     Hold,
+    Key,
     Run,
     Scene,
     flap,
@@ -344,6 +346,41 @@ def test_a_host_that_was_cut_off_in_a_handover_stops_serving_at_its_return(world
     )
     scene.mesh.do(0, scene.renew)
     assert count(State.ARRIVING)
+
+    scene.recover()
+
+
+@pytest.mark.parametrize("fault", ["pause", "cut_off"])
+def test_a_host_that_fails_in_a_merge_gets_back_what_it_has_discarded(world, fault):
+    scene = Scene(world, None, 1, hosts=4)
+    mesh, keys = scene.mesh, scene.list_served("host-1", scene.untouched[100:])[:20]
+    partitions = {partition_of(key.hash) for key in keys}
+    others = (Key(f"neighbour:{number}") for number in range(10**6))
+    neighbours = islice((k for k in others if partition_of(k.hash) in partitions), 40)
+    mesh.stop_host("host-1")
+    scene.work(FAULT_SECONDS, LOW_RATE)
+    scene.await_settled()
+    mesh.do(0, lambda seat: scene.cache(seat).aset_many({k.name: 0 for k in keys}))
+    entries = Hold(scene, StreamData, Carried, to="host-1")
+    node, shared = mesh.add_worker("host-1").index, scene.store("host-1").shared
+    scene.work_until(
+        "host-1 merges",
+        lambda: {*map(shared.get_state, partitions)} == {State.ARRIVING},
+    )
+    values = {key.name: 1 for key in neighbours}
+    mesh.do(node, lambda seat: scene.cache(seat).aset_many(values))
+    scene.idle.add("host-1")
+    scene.uncounted.add("host-1")
+
+    scene.inflict("host-1", fault)
+    entries.release()
+    scene.work_until(
+        "the others have replaced it, and it wakes or has lost one of them",
+        lambda: (
+            scene.store("host-0").shared.host_count == 3
+            and (fault == "pause" or shared.host_count < 4)
+        ),
+    )
 
     scene.recover()
 

@@ -565,11 +565,13 @@ class PartitionManager:
         *,
         unfinished: Collection[int] = (),
         version: int = 0,
+        resumable: Container[int] = (),
     ) -> StoreSteps[list[int]]:
         """Complete the handover of arriving partitions, and adopt their histories.
 
         Those in *unfinished* still expect entries from another host. *version* is the
-        greatest that the previous owner has used.
+        greatest that the previous owner has used. The next merge of those in
+        *resumable* can still restore the entries that this one has discarded.
         """
         for gap in gaps:
             self._lineage.add_gap(unpack(gap.partitions), gap.version, gap.store)
@@ -577,7 +579,8 @@ class PartitionManager:
         def change(partition: int, word: int) -> int:
             if state_of(word) is not State.ARRIVING:
                 return word
-            self._lineage.end_merge(partition)
+            if partition not in resumable:
+                self._lineage.end_merge(partition)
             self._lineage.add(partition, histories[partition])
             self._record_arrival(partition, version)
             return (
