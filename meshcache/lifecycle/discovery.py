@@ -32,6 +32,7 @@ from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member
 from meshcache.runtime.tickets import ChangeNotifier
 from meshcache.threads import allocate_lock, start_thread
+from meshcache.transport.binding import Destinations
 
 LOOKUP_RETRY_DELAY: Final = 1.0
 """Seconds between lookups of the seeds while the answer is in doubt."""
@@ -112,7 +113,7 @@ class Discovery:
         """Whether the first lookup of the seeds is still running."""
         return bool(self._seeds) and self._last is None
 
-    def list_destinations(self, store: int, timeout: float) -> list[str]:
+    def list_destinations(self, store: int, timeout: float) -> Destinations:
         """Begin to resolve the seeds before `start`, and return their addresses.
 
         If a name server is slow or knows none, a process that joins a running host gets
@@ -126,7 +127,9 @@ class Discovery:
         limit = min(timeout, MIN_LOOKUP_PAUSE) if siblings else timeout
         self._lookups.wait_for(lambda: self._has_looked_up, limit)
         numeric = map(addresses_of, filter(is_numeric, self._seeds))
-        return [*chain(*numeric, *self._answers.copy().values())] or siblings
+        return Destinations(
+            [*chain(*numeric, *self._answers.copy().values())], siblings
+        )
 
     def start(self, me: Member) -> None:
         """Register in the directory, and begin to resolve the seeds."""

@@ -52,6 +52,7 @@ from meshcache.runtime.runtime import (
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.store.maintenance import settle_clears
 from meshcache.threads import is_patched, start_detached, start_thread
+from meshcache.transport.binding import Destinations
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.zeromq import ZmqTransport
 
@@ -81,7 +82,7 @@ class ClusterRunner(Runner):
         self._update_rank()
         self._on_event = on_event
         self._starting = ChangeNotifier()
-        self._destinations: list[str] = []
+        self._destinations = Destinations()
         self._startup: BaseException | None = None
         self._started = False
         self._moving = False

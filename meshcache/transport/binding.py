@@ -11,10 +11,10 @@ import socket
 from _socket import getaddrinfo  # not patched by gevent
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from ipaddress import ip_address
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshcache.config.address import parse
 from meshcache.errors import ConfigError
@@ -80,16 +80,27 @@ def choose_wildcard(host: str, advertised: str) -> str:
     return "::" if only_6 else host
 
 
-def find_address_towards(destinations: Iterable[str]) -> str | None:
-    """Return this machine's address on its routes to most *destinations*.
+class Destinations(NamedTuple):
+    """The addresses of the seeds, and those that this host's other nodes advertise."""
+
+    seeds: Sequence[str] = ()
+    siblings: Sequence[str] = ()
+
+
+def find_address_towards(destinations: Destinations) -> str | None:
+    """Return this machine's address on its routes to most seeds, or else a sibling's.
 
     It is None if one of them is on the default route, which peers are then known to
     reach, or if none has a route. IPv4 is preferred.
     """
-    hosts = (each.host for each in map(parse, destinations) if not each.loopback)
-    sources = {host: _find_source(host) for host in hosts}
-    others = [source for host, source in sources.items() if source != host]
-    found = Counter(filter(None, others or map(_find_source_beside, sources)))
+    addresses = map(parse, destinations.seeds or destinations.siblings)
+    sources = {a.host: _find_source(a.host) for a in addresses if not a.loopback}
+    own = [host for host, source in sources.items() if source == host]
+    if destinations.seeds:
+        others = [s for host, s in sources.items() if s not in {host, None}]
+        found = Counter(filter(None, others or map(_find_source_beside, own)))
+    else:
+        found = Counter(own)
     if not found or _find_default_source() in found:
         return None
     return min(found, key=lambda address: (":" in address, -found[address], address))

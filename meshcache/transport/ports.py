@@ -9,7 +9,6 @@ its own pair and keeps its address, so a takeover changes nothing in membership.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, final
 
@@ -21,6 +20,7 @@ from meshcache.config.address import parse
 from meshcache.errors import ConfigError
 from meshcache.logs import Logger
 from meshcache.transport.binding import (
+    Destinations,
     choose_wildcard,
     find_address_towards,
     find_default_address,
@@ -87,7 +87,7 @@ class Ports:
         router: Socket,
         server: TcpServer,
         bound: set[int],
-        destinations: Iterable[str] = (),
+        destinations: Destinations,
     ) -> None:
         self._config = config
         self._router = router

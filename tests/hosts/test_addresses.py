@@ -71,6 +71,7 @@ print(node.me.address)
         ("10.1.0.6 10.1.0.7 172.18.9.9", "172.18.0.5"),
         ("127.0.1.1", "172.18.0.5"),
         ("10.1.0.5", "10.1.0.5"),
+        ("10.1.0.5 fd99::6", "10.1.0.5"),  # The other seed has no route.
         ("10.96.0.10", "172.18.0.5"),  # A virtual address that every host has.
         ("100.64.0.5 100.64.9.9", "100.64.0.5"),  # A tunnel with a route for each peer.
     ],
@@ -86,3 +87,31 @@ def test_a_host_advertises_its_address_towards_the_seeds(tmp_path, answer, expec
     )
 
     assert f"{expected}:7946\n" == found.stdout
+
+
+SLOW_SIBLING = """
+import subprocess, sys, time, meshcache
+from meshcache.discovery import seeds
+def resolve(*_, **__):
+    time.sleep(0.5 * len(sys.argv[1:]))
+    return [(0, 0, 0, "", ("100.64.9.9",))]
+seeds.getaddrinfo = resolve
+node = meshcache.start(preset="lan", secret="a secret of the cluster", seeds="dns://a")
+print(node.me.address.rpartition(":")[0], flush=True)
+if not sys.argv[1:]:
+    subprocess.run([*sys.orig_argv, "second"], check=True)
+"""
+
+
+@pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+def test_a_worker_with_a_slow_lookup_advertises_the_address_of_its_sibling(tmp_path):
+    command = ["unshare", "--net", "sh", "-c", TWO_NETWORKS, "sh", sys.executable]
+    found = subprocess.run(
+        [*command, "-c", SLOW_SIBLING],
+        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+
+    assert ["100.64.0.5", "100.64.0.5"] == found.stdout.split()

@@ -99,7 +99,7 @@ def test_the_lookup_that_chooses_the_address_is_not_repeated(make_discovery):
     found = node.list_destinations(7, PATIENCE)
     node.start(ME)
 
-    assert ({"10.0.0.1:7946", "[fd00::2]:1"}, [1]) == ({*found}, calls)
+    assert ({"10.0.0.1:7946", "[fd00::2]:1"}, [1]) == ({*found.seeds}, calls)
 
 
 @pytest.mark.parametrize(("store", "expected"), [(9, ["10.0.0.5:1"]), (7, [])])
@@ -110,4 +110,4 @@ def test_without_an_answer_a_node_follows_its_siblings(make_discovery, store, ex
     found = node.list_destinations(store, 0.01)
     answers.set()
 
-    assert expected == found
+    assert ([], expected) == found
