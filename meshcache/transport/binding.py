@@ -94,7 +94,8 @@ def find_address_towards(destinations: Destinations) -> str | None:
     reach, or if none has a route. IPv4 is preferred.
     """
     addresses = map(parse, destinations.seeds or destinations.siblings)
-    sources = {a.host: _find_source(a.host) for a in addresses if not a.loopback}
+    hosts = [a.host for a in addresses if not (a.loopback or a.wildcard)]
+    sources = {host: _find_source(host) for host in hosts}
     own = [host for host, source in sources.items() if source == host]
     if destinations.seeds:
         others = [s for host, s in sources.items() if s not in {host, None}]
@@ -125,8 +126,10 @@ def _find_source_beside(own: str) -> str | None:
     """Return the source of the route to a neighbour of one of this machine's addresses.
 
     That address itself may be a virtual one, which moves or which every host has.
+    The next one may be the broadcast address, which has no route.
     """
-    return _find_source(str(ip_address(own) + 1))
+    address = ip_address(own)
+    return _find_source(str(address + 1)) or _find_source(str(address - 1))
 
 
 def _find_default_source() -> str | None:

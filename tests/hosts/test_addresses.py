@@ -45,6 +45,7 @@ ip link add public type veth peer name private
 ip link set public up; ip link set private up
 ip addr add 172.18.0.5/24 dev public
 ip addr add 10.1.0.5/24 dev private
+ip addr add 10.2.0.254/24 dev private
 ip -6 addr add fd00:1::5/64 dev private nodad
 ip addr add 10.96.0.10/32 dev lo
 ip addr add 100.64.0.5/32 dev private
@@ -70,7 +71,10 @@ print(node.me.address)
         ("fd00:1::6 fd00:1::7 10.1.0.6", "10.1.0.5"),
         ("10.1.0.6 10.1.0.7 172.18.9.9", "172.18.0.5"),
         ("127.0.1.1", "172.18.0.5"),
+        ("0.0.0.0", "172.18.0.5"),  # A seed that was copied from `bind`.
+        ("::", "172.18.0.5"),
         ("10.1.0.5", "10.1.0.5"),
+        ("10.2.0.254", "10.2.0.254"),  # The next address is the broadcast address.
         ("10.1.0.5 fd99::6", "10.1.0.5"),  # The other seed has no route.
         ("10.96.0.10", "172.18.0.5"),  # A virtual address that every host has.
         ("100.64.0.5 100.64.9.9", "100.64.0.5"),  # A tunnel with a route for each peer.
