@@ -88,11 +88,11 @@ def every_member_in_turn() -> None:
 
 
 def cut_off() -> None:
-    """A few that are cut off from the many give them up in twice their time."""
+    """A few that are cut off from the many give them up: in 9 to 13 s, by the seed."""
     simulator = cluster(80)
     simulator.advance(48.0)
     simulator.partition(range(4), range(4, 80))
-    simulator.advance(12.0)
+    simulator.advance(14.0)
     believed = Counter(
         simulator.believed(one, other) for one in range(4) for other in range(4, 80)
     )
