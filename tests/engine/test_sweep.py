@@ -39,6 +39,7 @@ from meshcache.wire.handover import (
 )
 from meshcache.wire.recovery import PartitionsReleased
 from meshcache.wire.replication import (
+    Acknowledged,
     AssignBackups,
     BackupsCompared,
     CompareBackups,
@@ -615,15 +616,45 @@ def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
 
 @pytest.mark.release
 def test_a_delete_removes_what_a_backup_has_kept_of_a_lost_key(world):
-    scene = Scene(world, "empty_restart", 1)
-    assert 15 == len([*islice(scene.play(), 15)])
-    scene.suffer("host-2", "restart_empty")
-    remnants = [key for key in scene.keys if len(scene.read_stores(key)) == 1]
+    scene = Scene(world, None, 1)
+    remnants = scene.list_served("host-1", scene.untouched[:100])
+    store = scene.store("host-1")
+    for key in remnants:  # As after a broken handover, the owner's log is not told.
+        entries = _view_entries(store, key.hash >> store.shift)
+        entries.retire(entries.find(key.full, key.hash)[1])
+    assert {1} == {len(scene.read_stores(key)) for key in remnants}
+
     names = [key.name for key in remnants]
     scene.mesh.do(0, lambda seat: scene.cache(seat).adelete_many(names))
 
-    assert remnants
     assert not any(map(scene.read_stores, remnants))
+
+
+def test_a_host_settles_after_its_reply_to_a_passing_description_is_lost(
+    world, monkeypatch
+):
+    scene = Scene(world, None, 1)
+    plan = scene.engine("host-1")._replication.backups._plan
+    row = scene.store("host-0").backups.find_row(scene.store("host-1").shared.host)
+    replies, describe = (
+        Hold(scene, Acknowledged, by="host-0", to="host-1"),
+        plan._describe,
+    )
+
+    def review() -> None:
+        for backup in plan.backups.values():
+            backup.require_review()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(plan, "_describe", lambda each: describe(each)._replace(among=0))
+        review()
+        scene.work_until("host-0 hears of unfinished backups", lambda: replies.held)
+    assert not row.complete_among
+    replies.held.clear()
+    replies.release()
+    review()
+
+    scene.work_until("all hosts are settled", scene.mesh.settled)
 
 
 @pytest.mark.release
