@@ -63,6 +63,7 @@ START_GAPS = (
     *(BOOTSTRAP_TIMEOUT - 1.5, BOOTSTRAP_TIMEOUT + 1.5),
 )
 MAX_WAIT = 1.0
+LAGS_PER_START = 40
 MEETING_SECONDS = 0.5
 """A host that starts so shortly before a wait ends may be too late."""
 WORKER_TIMEOUTS = 4.0, 10.0
@@ -73,7 +74,8 @@ class Run(NamedTuple):
 
     In *events*, a digit is a job on that host. It ends after *job_seconds*, or else
     when it has changed some keys. A worker that has waited for *worker_timeout* is
-    killed, and with *aborts* it first gets a second to exit.
+    killed, and with *aborts* it first gets a second to exit. A host that has started
+    again handles each message late, by its entry in *lags*.
     """
 
     events: str
@@ -86,6 +88,7 @@ class Run(NamedTuple):
     worker_timeout: float = NEVER
     aborts: bool = False
     reboots: bool = False
+    lags: tuple[float, ...] = (0.0, 0.0, 0.0)
 
 
 def list_orders(hosts: int) -> list[str]:
@@ -193,7 +196,8 @@ class Site:
         self.check_wait(seat, began)
 
     def check_wait(self, seat, began: float) -> None:
-        is_late = self.simulator.now > max(began, self.back_at) + MAX_WAIT
+        limit = MAX_WAIT + LAGS_PER_START * max(self.run.lags)
+        is_late = self.simulator.now > max(began, self.back_at) + limit
         are_back = not (self.kept or self.run.reboots)
         if is_late and seat.host in self.serving and are_back:
             self.fail(
@@ -262,6 +266,7 @@ class Site:
         seeds = [s.address for s in listed if s.running or not self.run.has_dns]
         near = [seat.address for seat in seats]
         for seat in seats:
+            self.simulator.slow(seat.index, self.run.lags[number])
             now = self.mesh._now(seat)
             self.mesh._apply(seat, seat.machine.update_seeds(seeds + near, now, near))
         return seats[0]

@@ -58,6 +58,18 @@ def test_a_sample_of_all_orders_keeps_the_rules(world, number):
     perform(world, RUNS[number])
 
 
+@pytest.mark.slow
+@pytest.mark.release_unless(seed=[11, 15])
+@pytest.mark.parametrize("seed", range(24))
+def test_a_host_that_starts_while_slow_ones_divide_the_keys_loses_none(world, seed):
+    """It gets some partitions that one of them has just released to the other."""
+    rng = random.Random(seed)
+    gaps = 0, 0.3, 6.0, 3.5, 0.1, rng.uniform(0.2, 0.8)
+    lags = tuple(rng.choice([0.0, 0.03, 0.06]) for _ in range(3))
+
+    perform(world, Run("abcBCA", gaps, seed=seed, lags=lags))
+
+
 def await_exit(mesh):
     mesh.simulator.advance_until(lambda: not mesh.simulator.running(), within=30)
     for host in [*mesh.places]:
