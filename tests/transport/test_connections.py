@@ -679,6 +679,7 @@ def test_only_one_thread_of_a_shared_connection_checks_during_a_pause(
     mine, owner = connections_of(node()), node()
     monkeypatch.setattr("meshcache.transport.pool.Pool.is_full", lambda *_: True)
     mine.exchange([owner.part(b"first")], monotonic() + PATIENCE)
+    checks.clear()  # On a busy machine, that request has had some too.
     mine._pool.first_wait, owner.silent = PATIENCE, True
     watcher = mine._pool.open_slot(owner.upstream.address, Lane.QUICK, 0)
     watcher.connection._watcher = watcher
