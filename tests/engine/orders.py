@@ -88,7 +88,7 @@ class Run(NamedTuple):
     worker_timeout: float = NEVER
     aborts: bool = False
     reboots: bool = False
-    lags: tuple[float, ...] = (0.0, 0.0, 0.0)
+    lags: tuple[float, ...] = (0.0,) * 4
 
 
 def list_orders(hosts: int) -> list[str]:
@@ -325,7 +325,7 @@ class Site:
                 self.run_job(int(event))
             else:
                 (self.stop if event.islower() else self.start)(
-                    "abc".index(event.lower())
+                    "abcd".index(event.lower())
                 )
         self.await_exit(*self.mesh.places.keys() - self.serving)
         self.advance(MAX_WAIT)

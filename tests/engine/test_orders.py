@@ -7,13 +7,14 @@ import random
 import pytest
 
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT
+from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.recovery.holders import must_wait
 from meshcache.engine.replication import follower
 from meshcache.lifecycle.shutdown import TOLD
 from meshcache.testing.network import Conditions
 from meshcache.wire.recovery import Standing
 from tests.engine.calls import KEYS, OLD, call, start
-from tests.engine.orders import Run, list_runs, perform
+from tests.engine.orders import Run, Site, list_runs, perform
 
 RUNS = list_runs()
 SAMPLE = random.Random(1).sample(range(len(RUNS)), 10)
@@ -68,6 +69,47 @@ def test_a_host_that_starts_while_slow_ones_divide_the_keys_loses_none(world, se
     lags = tuple(rng.choice([0.0, 0.03, 0.06]) for _ in range(3))
 
     perform(world, Run("abcBCA", gaps, seed=seed, lags=lags))
+
+
+@pytest.mark.slow
+@pytest.mark.release_unless(seed=[7])
+@pytest.mark.parametrize("seed", range(10))
+def test_slow_hosts_that_start_together_after_a_job_serve_its_writes(
+    world, monkeypatch, seed
+):
+    """The job's host and the last one to stop have two sides of each partition."""
+    rng, found = random.Random(seed), []
+    gaps = 0, 0.3, 6.0, 6.0, 3.5, 3.5, 0, 0, rng.uniform(0.2, 0.8)
+    lags = tuple(rng.choice([0.0, 0.03, 0.06]) for _ in range(4))
+    expected = dict.fromkeys(range(9, 18), "new") | dict.fromkeys(range(18, 36), "old")
+
+    class SiteWithOneWriter(Site):
+        has_changed = False
+
+        async def change(self, seat):
+            if self.mesh.lazy_hosts:
+                await self.cache(seat).adelete_many(range(9))
+                await self.cache(seat).aset_many(dict.fromkeys(range(9, 18), "new"))
+                self.has_changed = True
+            return []
+
+        def visit(self, seat):
+            for key in range(18) if self.has_changed else ():
+                self.mesh.begin(seat.index, self.watch, key)
+            yield 0.0
+
+        def watch(self, seat, key):
+            for _ in range(25):
+                found.append((yield from self.cache(seat).aget(key).__await__()))
+                yield 0.1
+
+        async def read(self, seat, *, is_final=False):
+            assert expected == await self.cache(seat).aget_many(range(36))
+
+    monkeypatch.setattr(Joining, "_is_on_this_machine", lambda *_: False)
+    SiteWithOneWriter(world, Run("abcd0ADBC", gaps, seed=seed, lags=lags)).play()
+
+    assert {"new", None} == {*found}
 
 
 def await_exit(mesh):

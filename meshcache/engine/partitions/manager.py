@@ -339,13 +339,21 @@ class PartitionManager:
     def take_back(
         self, partitions: Iterable[int], receiver: int
     ) -> StoreSteps[list[int]]:
-        """Make those *partitions* dormant that *receiver* has declined."""
-        ledger = self._ledger
+        """Make those *partitions* dormant that *receiver* has declined.
+
+        For one that it has claimed, that counts only once it is stranded. Otherwise the
+        decline may be older than the claim.
+        """
+        ledger, table = self._ledger, self.store.backups
+        row = table.find_row(receiver)
+
+        def is_declined(partition: int) -> bool:
+            is_claimed = row is not None and table.list_released_to(row, [partition])
+            is_given_up = bool(is_claimed) and ledger.is_stranded(partition)
+            return is_given_up or ledger.is_receiver(partition, receiver)
 
         def change(partition: int, word: int) -> int:
-            if state_of(word) is State.LEAVING and ledger.is_receiver(
-                partition, receiver
-            ):
+            if state_of(word) is State.LEAVING and is_declined(partition):
                 ledger.mark_dormant(partition)
             return word
 
