@@ -147,9 +147,15 @@ class Server:
         self, factory: Callable[[], Connection], listener: socket
     ) -> asyncio.Server:
         self._listening_ports.add(listener.getsockname()[1])
-        return await asyncio.get_running_loop().create_server(
-            factory, sock=listener, backlog=BACKLOG
+        server = await asyncio.get_running_loop().create_server(
+            factory, sock=listener, backlog=BACKLOG, start_serving=False
         )
+        try:
+            await server.start_serving()
+        except asyncio.CancelledError:  # The caller would never get it to close.
+            server.close()
+            raise
+        return server
 
     def stop(self, timeout: float) -> bool:
         """Shut down gracefully; return False if that takes more than *timeout*."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+import threading
 from os import getpid
 from types import SimpleNamespace
 from urllib.parse import urlsplit
@@ -14,7 +16,7 @@ from meshcache.config import Config
 from meshcache.config.address import Address
 from meshcache.config.gateways import format_redis_url
 from meshcache.testing import isolated
-from tests.conftest import find_free_port
+from tests.conftest import PATIENCE, find_free_port
 
 
 @pytest.mark.slow
@@ -73,6 +75,25 @@ def test_the_master_of_uwsgi_is_told_to_leave_the_url_to_its_workers(
             assert node.redis_url
 
     assert "lazy-apps" in caplog.text
+
+
+def test_a_gateway_that_stops_while_it_starts_closes_its_ports(monkeypatch):
+    listeners, start = [], asyncio.Server._start_serving
+
+    def stop_at_the_second_port(server):
+        start(server)
+        listeners.extend(server._sockets)
+        if len(listeners) == 2:
+            asyncio.current_task().cancel()
+            is_cancelled.set()
+
+    is_cancelled = threading.Event()
+    monkeypatch.setattr(asyncio.Server, "_start_serving", stop_at_the_second_port)
+    with isolated():
+        assert meshcache.start(redis=0).redis_url
+        assert is_cancelled.wait(PATIENCE)
+
+    assert [-1, -1] == [listener.fileno() for listener in listeners]
 
 
 def test_each_isolated_test_gets_an_empty_gateway(wire):
