@@ -210,7 +210,12 @@ def outage() -> None:
             simulator.partition((index,), sorted(set(range(32)) - {index}))
         simulator.advance(3.0)
         simulator.heal()
-        simulator.advance(10.0)
+        for _ in range(20):
+            simulator.advance(0.5)
+            for swim in simulator.machines:
+                queued = swim._core.broadcasts._accusations._buckets
+                accused = {subject for bucket in queued for subject, _ in bucket}
+                assert all(map(swim._view.suspicions.get, accused))
     assert total(simulator, "deaths") == 0
 
 
