@@ -16,6 +16,7 @@ from meshcache import Cache, Node
 from meshcache.clock import NEVER
 from meshcache.lifecycle import lifecycle
 from meshcache.lifecycle.servers import gunicorn, notices, uvicorn
+from meshcache.lifecycle.servers.signals import hold_off_sigterm, is_sigterm_handled
 from meshcache.lifecycle.servers.workers import is_serving
 from meshcache.lifecycle.shutdown import TOLD, Expect, Notice
 
@@ -211,6 +212,16 @@ def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected
     exec("signal.raise_signal(signal.SIGTERM)", {"__name__": module, "signal": signal})
 
     assert ([signal.SIGTERM], expected) == (raised, stops)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_an_exiting_process_is_not_taken_for_one_without_a_sigterm_handler(request):
+    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
+
+    assert not is_sigterm_handled()
+    with hold_off_sigterm():
+        assert is_sigterm_handled()
 
 
 def test_raise_signal_still_behaves_like_a_builtin(monkeypatch):

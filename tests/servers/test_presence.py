@@ -160,7 +160,8 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
     assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
-    assert not any(warning in read_log(shop) for warning in (LATE, ABRUPT))
+    assert LATE not in read_log(shop)
+    assert ABRUPT not in read_log(shop)
 
 
 LATE_UVICORN = """

@@ -23,11 +23,14 @@ def find_sigterm_receiver(module: str) -> Any:
 
 
 def is_sigterm_handled() -> bool:
-    """Ask the kernel, which knows of compiled handlers too; True if it does not say."""
+    """Ask the kernel, which knows of compiled handlers too; True if it does not say.
+
+    An ignored signal counts, as while the process exits: see `hold_off_sigterm`.
+    """
     with suppress(OSError, IndexError, ValueError):
         status = Path("/proc/self/status").read_bytes()
-        caught = int(status.partition(b"SigCgt:")[2].split()[0], 16)
-        return bool(caught >> (signal.SIGTERM - 1) & 1)
+        masks = (status.partition(k)[2].split()[0] for k in (b"SigCgt:", b"SigIgn:"))
+        return any(int(mask, 16) >> (signal.SIGTERM - 1) & 1 for mask in masks)
     return True
 
 
