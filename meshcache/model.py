@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple, NewType
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 
-REVISION: Final = 7
+REVISION: Final = 8
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
 OLDEST_REVISION: Final = 5
 """The revision of release 0.6. Members that announce an earlier one are refused.
@@ -19,6 +19,7 @@ It never stands for a feature. Each feature has a named check with its own numbe
 
 _POSTING_REVISION: Final = 6
 _EMPTIED_REVISION: Final = 7
+_DECLINING_REVISION: Final = 8
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
@@ -199,6 +200,11 @@ class Member(NamedTuple):
 def knows_host_emptied(member: Member) -> bool:
     """Return whether a member's release has the message `HostEmptied`."""
     return member.revision >= _EMPTIED_REVISION
+
+
+def knows_decline_claim(member: Member) -> bool:
+    """Return whether a member's release has the message `DeclineClaim`."""
+    return member.revision >= _DECLINING_REVISION
 
 
 def host_id_of(store: int) -> bytes:

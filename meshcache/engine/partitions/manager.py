@@ -337,20 +337,21 @@ class PartitionManager:
         return self._transition(partitions, change)
 
     def take_back(
-        self, partitions: Iterable[int], receiver: int
+        self, partitions: Iterable[int], receiver: int, *, is_claim: bool
     ) -> StoreSteps[list[int]]:
         """Make those *partitions* dormant that *receiver* has declined.
 
-        For one that it has claimed, that counts only once it is stranded. Otherwise the
-        decline may be older than the claim.
+        It may have claimed them since. So a declined switch ends no claim, and a
+        declined claim counts only once the partition is stranded.
         """
         ledger, table = self._ledger, self.store.backups
         row = table.find_row(receiver)
 
         def is_declined(partition: int) -> bool:
+            if not is_claim:
+                return ledger.is_receiver(partition, receiver)
             is_claimed = row is not None and table.list_released_to(row, [partition])
-            is_given_up = bool(is_claimed) and ledger.is_stranded(partition)
-            return is_given_up or ledger.is_receiver(partition, receiver)
+            return bool(is_claimed) and ledger.is_stranded(partition)
 
         def change(partition: int, word: int) -> int:
             if state_of(word) is State.LEAVING and is_declined(partition):

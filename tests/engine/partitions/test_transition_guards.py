@@ -171,6 +171,22 @@ def test_an_abandoned_switch_drops_a_backup_that_was_reassigned(manager, is_stra
     assert expected is manager.store.shared.get_state(theirs)
 
 
+@pytest.mark.parametrize("is_claim", [False, True])
+@pytest.mark.parametrize("is_stranded", [False, True])
+def test_a_claim_ends_only_if_it_is_itself_declined_and_stranded(
+    manager, is_claim, is_stranded
+):
+    """The decline of an earlier switch can come late, while the claimant serves."""
+    ledger = manager.recovery.ledger
+    assert [PARTITION] == finish(manager.release([PARTITION], OTHER_HOST, 0))
+    if is_stranded:
+        ledger.mark_stranded(PARTITION)
+
+    finish(manager.take_back([PARTITION], OTHER_HOST, is_claim=is_claim))
+
+    assert (is_claim and is_stranded) == ledger.is_dormant(PARTITION)
+
+
 def test_no_replica_starts_of_a_partition_that_was_reassigned_meanwhile(
     manager, monkeypatch
 ):
