@@ -98,6 +98,7 @@ class Detector:
         """Probe a member now, or go indirect now if a probe is in progress."""
         probe = self._probe_of(member.node_id)
         if probe is not None:
+            probe.confirms = None
             if probe.indirect_at is not None:
                 self._ask_helpers(probe)
             return
@@ -182,7 +183,7 @@ class Detector:
         core = self._core
         for member in self._watch.pop_doubtful() if core.awareness.is_healthy else ():
             if not self._has_accused(member.node_id):
-                self._begin_probe(member)
+                self._begin_probe(member, confirms=member.state is State.SUSPECT)
         if core.now < self.round_at:
             return
         interval = core.settings.probe_interval
@@ -194,8 +195,10 @@ class Detector:
         if target is not None:
             self._begin_probe(target)
 
-    def _begin_probe(self, member: Member) -> None:
-        if len(self._probes) >= MAX_PROBES or self._probe_of(member.node_id):
+    def _begin_probe(self, member: Member, *, confirms: bool = False) -> None:
+        if (running := self._probe_of(member.node_id)) and not confirms:
+            running.confirms = None
+        if running or len(self._probes) >= MAX_PROBES:
             return
         core = self._core
         stretch, settings = core.awareness.scale_timeout, core.settings
@@ -206,6 +209,7 @@ class Detector:
             indirect_at=core.now + stretch(settings.probe_timeout),
             ends_at=core.now + stretch(settings.probe_interval),
         )
+        probe.confirms = member.incarnation if confirms else None
         self._probes[probe.seq] = probe
         core.counters.probes += 1
         core.ping(member, probe.seq)
@@ -232,7 +236,10 @@ class Detector:
         self._failed[probe.seq] = probe
         core.counters.failures += 1
         self._update_health(probe)
-        self._view.accuse(probe.target, probe.epoch)
+        record = core.roster.get(probe.target)
+        # Otherwise each refutation by a late member would be followed by a suspicion.
+        if record and probe.confirms in {None, record.member.incarnation}:
+            self._view.accuse(probe.target, probe.epoch)
 
     def _update_health(self, probe: Probe) -> None:
         """Raise the health score if a failed probe may be this node's fault.
@@ -396,9 +403,14 @@ _LATE_ACK_BUDGETS: Final = 4.0
 
 @final
 class Probe:
-    """One probe of one member. Confined to the I/O thread."""
+    """One probe of one member. Confined to the I/O thread.
+
+    Attributes:
+        confirms: the suspected incarnation, if the probe only checks that suspicion.
+    """
 
     __slots__ = (
+        "confirms",
         "ends_at",
         "epoch",
         "helpers",
@@ -416,6 +428,7 @@ class Probe:
         self.epoch = epoch
         self.indirect_at: float | None = indirect_at
         self.ends_at = ends_at
+        self.confirms: int | None = None
         self.helpers: list[NodeId] = []
         self.nacked: list[NodeId] = []
 

@@ -12,7 +12,7 @@ from meshcache.membership.detector import WatchedMembers
 from meshcache.membership.roster import Roster
 from meshcache.model import Member, NodeId, State
 from meshcache.testing.simulator import Simulator
-from meshcache.wire.messages import Ping
+from meshcache.wire.messages import Ack, Ping
 
 
 def crowd(count: int, seed: int = 1) -> list[Member]:
@@ -128,3 +128,21 @@ def test_each_member_is_probed_about_once_in_every_interval():
 
     assert 10 == len(pinged)
     assert max(b - a for times in pinged.values() for a, b in pairwise(times)) < 2.0
+
+
+def test_a_member_whose_acks_are_lost_is_accused_at_most_once_in_every_interval():
+    """It refutes each suspicion, so the probes that check one must raise no other."""
+    simulator = Simulator(1)
+    for _ in range(5):
+        mute = simulator.start()[-1]
+        simulator.advance(1.37)
+    reply = simulator.network.reply
+
+    def drop_acks(owner, route, message, now):
+        if owner != mute.name or not isinstance(message, Ack):
+            reply(owner, route, message, now)
+
+    simulator.network.reply = drop_acks
+    simulator.advance(30.0)
+
+    assert 20 < sum(swim.counters.accusations for swim in simulator.machines) <= 35

@@ -22,9 +22,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(120)]
 SPLIT = 60.0 if os.environ.get("TESTS_LONG") else 0.0
 """Seconds that it lasts at least, and until both sides have buried the other."""
 
-MOST_FLAPS = 15 * 4 * 1.5
+MOST_FLAPS = 15 * 4 * 2
 """In 15 s, four probers begin a probe of the fifth once a second between them, each of
-which four nodes may take for a suspicion; half as many again for lost connections."""
+which four nodes may take for a suspicion. As many again may come from lost
+connections, and from the fifth's own probes."""
 
 AT_ONCE = {
     "push_pull_interval": "1h",
