@@ -18,14 +18,17 @@ first one waits.
 Every host reads all keys while it runs, and changes some when it starts. A run fails:
 
 - on an old value, unless a job has changed it whose host has yet to rejoin. If others
-  have begun to serve without that host, that takes a merge, as after a split;
+  have begun to serve without that host, that takes a merge, as after a split. So it
+  does if a machine has rebooted, and DNS lists no other although one is still stopping;
 - on a miss, unless a host with entries has stayed away for 15 s after the first start;
 - on a call that still waits a second after all such hosts are back. One whose seeds
-  all refuse is back after `request_timeout`, in which other hosts may find it;
+  all refuse is back after `request_timeout`, in which other hosts may find it. The
+  first calls after that may also wait for the other side of a contested partition;
 - on a host that still waits when 15 s have passed since its own start;
-- if in the end a key is missing that no absent host has. There is one exception (see
-  docs/internals/recovery.md): a host that is still away when a job has waited for it
-  in vain, and has left, may discard its entries. It cannot ask that job what it missed.
+- if in the end a key is missing that no absent host has. There are two exceptions (see
+  docs/internals/recovery.md). A host that is still away when a job has waited for it
+  in vain, and has left, may discard its entries: it cannot ask that job what it missed.
+  And one whose workers are killed just after its wait discards those not yet merged.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT, OWNER_TIMEOUT
 from meshcache.engine.cluster.joining import Joining
+from meshcache.engine.replication.arrivals import CONTEST_TIMEOUT
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import partition_of
@@ -149,8 +153,9 @@ class Site:
         self.job_keys: list[int] = []
         self.job_host = ""
         self.first_start_at, self.back_at = NEVER, 0.0
-        self.has_given_up = False
+        self.has_given_up, self.split_until = False, 0.0
         self.waiting: dict[str, tuple[float, float]] = {}
+        self.aborted: set[str] = set()
         self.mesh.do(0, lambda s: self.cache(s).aset_many(dict.fromkeys(KEYS, "old")))
         self.advance(3.5)
         for seat in self.simulator.running()[: self.size]:
@@ -187,7 +192,7 @@ class Site:
         self.check_patience()  # Time also passes while a job runs.
         wrong = {k for k in KEYS if self.valid_until[k].get(found.get(k), 0) < began}
         wrong -= {*self.job_keys} if is_excused else set()
-        if stale := wrong & found.keys():
+        if (stale := wrong & found.keys()) and (is_final or began > self.split_until):
             self.fail(seat, began, f"old values of {sorted(stale)}")
         if is_final:
             wrong = wrong.difference(*self.kept.values())
@@ -197,6 +202,7 @@ class Site:
 
     def check_wait(self, seat, began: float) -> None:
         limit = MAX_WAIT + LAGS_PER_START * max(self.run.lags)
+        limit += CONTEST_TIMEOUT * (abs(began - self.back_at) < MAX_WAIT)
         is_late = self.simulator.now > max(began, self.back_at) + limit
         are_back = not (self.kept or self.run.reboots)
         if is_late and seat.host in self.serving and are_back:
@@ -230,25 +236,36 @@ class Site:
         waited = self.simulator.now - self.first_start_at + MEETING_SECONDS
         self.has_given_up |= bool(self.kept) and waited >= BOOTSTRAP_TIMEOUT
 
+    def list_dormant(self, host: str) -> list[int]:
+        seat = self.simulator.seats[self.mesh.node_on(host)]
+        is_dormant = self.mesh.runtime(seat).recovery.ledger.is_dormant
+        return [k for k in KEYS if is_dormant(partition_of(full_key(b"c\0", k)[1]))]
+
     def watch_workers(self) -> None:
         """Replace the workers that have waited too long, as their server would."""
         now, run = self.simulator.now, self.run
         for host, (started_at, forked_at) in [*self.waiting.items()]:
             seats = [seat for seat in self.simulator.running() if seat.host == host]
             shared = self.mesh.places[host].store.shared
-            if host not in self.serving or (
-                shared.is_opened and not shared.is_restarting
-            ):
+            is_open = shared.is_opened and not shared.is_restarting
+            is_late = now > started_at + BOOTSTRAP_TIMEOUT + OWNER_TIMEOUT + MAX_WAIT
+            if host not in self.serving or (is_open and host not in self.aborted):
                 del self.waiting[host]
-            elif now > started_at + BOOTSTRAP_TIMEOUT + OWNER_TIMEOUT + MAX_WAIT:
+                self.aborted.discard(host)
+            elif is_late and not is_open:
                 raise InvariantBroken(f"{host} has waited since {started_at:.2f}")
             elif not seats or now >= forked_at + run.worker_timeout + run.aborts:
+                if seats and not shared.is_restarting:  # It dies in the merge.
+                    for key in self.list_dormant(host):
+                        self.valid_until[key][None] = NEVER
                 self.mesh.stop_host(host, is_server_running=True)
                 seat = self.launch(int(host[-1]), run.workers)
                 self.mesh.begin(seat.index, self.visit)
                 self.waiting[host] = started_at, now
+                self.aborted.discard(host)
                 self.back_at = max(self.back_at, now + self.mesh.config.request_timeout)
             elif 0 <= now - forked_at - run.worker_timeout < 0.05:
+                self.aborted.add(host)
                 self.mesh.drain_host(host, expects=TOLD)
 
     def await_exit(self, *hosts: str) -> None:
@@ -290,6 +307,9 @@ class Site:
         self.serving.add(host)
         if self.run.reboots:
             del self.mesh._lingering[host]
+            is_listed = any(s.running for s in self.simulator.seats[: self.size])
+            if self.run.has_dns and self.simulator.running() and not is_listed:
+                self.split_until = self.simulator.now + REUNION_TIMEOUT
             self.has_given_up = True
             for values in self.valid_until.values():
                 values[None] = NEVER
@@ -349,8 +369,8 @@ def report(numbered: tuple[int, Run]) -> bool:
     gc.disable()  # The process is short-lived.
     try:
         perform(World, numbered[1])
-    except (AssertionError, InvariantBroken) as error:
-        print(numbered[0], *numbered[1], f"{error!s:.200}", flush=True)
+    except (AssertionError, InvariantBroken, StopIteration) as error:
+        print(numbered[0], *numbered[1], f"{error!r:.200}", flush=True)
         return False
     return True
 
