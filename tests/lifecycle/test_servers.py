@@ -215,13 +215,15 @@ def test_only_uvicorns_own_sigterm_stops_the_nodes(monkeypatch, module, expected
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_an_exiting_process_is_not_taken_for_one_without_a_sigterm_handler(request):
-    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+@pytest.mark.parametrize("handler", [signal.SIG_DFL, signal.SIG_IGN])
+def test_an_exiting_process_is_not_said_to_lack_a_sigterm_handler(request, handler):
+    before = signal.signal(signal.SIGTERM, handler)
     request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
 
     assert not is_sigterm_handled()
     with hold_off_sigterm():
         assert is_sigterm_handled()
+    assert not is_sigterm_handled()
 
 
 def test_raise_signal_still_behaves_like_a_builtin(monkeypatch):

@@ -14,6 +14,9 @@ from meshcache.logs import Logger
 
 _log = Logger("meshcache.node")
 
+_held_off: list[object] = []
+"""The handlers that `hold_off_sigterm` has set aside."""
+
 
 def find_sigterm_receiver(module: str) -> Any:
     """Return the object whose method handles SIGTERM, if *module* has its class."""
@@ -23,14 +26,11 @@ def find_sigterm_receiver(module: str) -> Any:
 
 
 def is_sigterm_handled() -> bool:
-    """Ask the kernel, which knows of compiled handlers too; True if it does not say.
-
-    An ignored signal counts, as while the process exits: see `hold_off_sigterm`.
-    """
+    """Ask the kernel, which knows of compiled handlers too; True if it does not say."""
     with suppress(OSError, IndexError, ValueError):
         status = Path("/proc/self/status").read_bytes()
-        masks = (status.partition(k)[2].split()[0] for k in (b"SigCgt:", b"SigIgn:"))
-        return any(int(mask, 16) >> (signal.SIGTERM - 1) & 1 for mask in masks)
+        caught = int(status.partition(b"SigCgt:")[2].split()[0], 16)
+        return bool(caught >> (signal.SIGTERM - 1) & 1 or _held_off)
     return True
 
 
@@ -51,11 +51,13 @@ def hold_off_sigterm() -> Iterator[None]:
     if handler is None or threading.current_thread() is not threading.main_thread():
         yield
         return
+    _held_off.append(handler)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         yield
     finally:
         signal.signal(signal.SIGTERM, handler)
+        _held_off.pop()
 
 
 @contextmanager
