@@ -22,8 +22,8 @@ Every host reads all keys while it runs, and changes some when it starts. A run 
   does if a machine has rebooted, and DNS lists no other although one is still stopping;
 - on a miss, unless a host with entries has stayed away for 15 s after the first start;
 - on a call that still waits a second after all such hosts are back. One whose seeds
-  all refuse is back after `request_timeout`, in which other hosts may find it. The
-  first calls after that may also wait for the other side of a contested partition;
+  all refuse is back after `request_timeout`, in which other hosts may find it. A
+  call may also wait for the other side of a contested partition;
 - on a host that still waits when 15 s have passed since its own start;
 - if in the end a key is missing that no absent host has. There are two exceptions (see
   docs/internals/recovery.md). A host that is still away when a job has waited for it
@@ -202,7 +202,11 @@ class Site:
 
     def check_wait(self, seat, began: float) -> None:
         limit = MAX_WAIT + LAGS_PER_START * max(self.run.lags)
-        limit += CONTEST_TIMEOUT * (abs(began - self.back_at) < MAX_WAIT)
+        for other in self.simulator.running():
+            contested_at = other.machine._replication.arrivals._contested_at
+            if 0 <= self.mesh._now(other) - contested_at < 2 * CONTEST_TIMEOUT:
+                limit += CONTEST_TIMEOUT
+                break
         is_late = self.simulator.now > max(began, self.back_at) + limit
         are_back = not (self.kept or self.run.reboots)
         if is_late and seat.host in self.serving and are_back:
