@@ -237,7 +237,7 @@ class Detector:
         core.counters.failures += 1
         self._update_health(probe)
         record = core.roster.get(probe.target)
-        # Otherwise each refutation by a late member would be followed by a suspicion.
+        # A refuted suspicion must not cause the next one, or a late member would flap.
         if record and probe.confirms in {None, record.member.incarnation}:
             self._view.accuse(probe.target, probe.epoch)
 

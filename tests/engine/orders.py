@@ -18,8 +18,8 @@ first one waits.
 Every host reads all keys while it runs, and changes some when it starts. A run fails:
 
 - on an old value, unless a job has changed it whose host has yet to rejoin. If others
-  have begun to serve without that host, that takes a merge, as after a split. So it
-  does if a machine has rebooted, and DNS lists no other although one is still stopping;
+  have begun to serve without that host, that takes a merge, as after a split. A
+  rebooted host is split off too if DNS hides another host that is still stopping;
 - on a miss, unless a host with entries has stayed away for 15 s after the first start;
 - on a call that still waits a second after all such hosts are back. One whose seeds
   all refuse is back after `request_timeout`, in which other hosts may find it. A
@@ -373,8 +373,8 @@ def report(numbered: tuple[int, Run]) -> bool:
     gc.disable()  # The process is short-lived.
     try:
         perform(World, numbered[1])
-    except (AssertionError, InvariantBroken, StopIteration) as error:
-        print(numbered[0], *numbered[1], f"{error!r:.200}", flush=True)
+    except (AssertionError, InvariantBroken) as error:
+        print(numbered[0], *numbered[1], f"{error!s:.200}", flush=True)
         return False
     return True
 
