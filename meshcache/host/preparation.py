@@ -38,6 +38,7 @@ from meshcache.store.accounts import Worth, count_application_entries
 from meshcache.store.blocks import Selection
 from meshcache.store.changes import Clock
 from meshcache.store.counters import Counted
+from meshcache.store.growth import grow
 from meshcache.store.layout import (
     COPY,
     MAGIC,
@@ -57,7 +58,6 @@ from meshcache.store.layout import (
 from meshcache.store.partitions import State, pack
 from meshcache.store.policy import RANKS
 from meshcache.store.recovery.restart import can_restart
-from meshcache.store.reservation import grow
 from meshcache.store.segment import format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Store

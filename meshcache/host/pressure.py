@@ -17,8 +17,8 @@ from meshcache.store.counters import Counted
 from meshcache.store.displaced import count_displaced, count_evictions, take_displaced
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
+from meshcache.store.growth import is_capped, lift_cap
 from meshcache.store.layout import MAIN, SMALL, Layout, Ring, SharedHeader, Words
-from meshcache.store.reservation import is_capped, lift_cap
 from meshcache.store.reserves import renew_reservations
 from meshcache.store.store import LockUnavailable, Store
 

@@ -21,8 +21,8 @@ from meshcache.config.units import show_size
 from meshcache.host import memory
 from meshcache.host.seals import list_segment_files
 from meshcache.store.access import Reserve
+from meshcache.store.growth import STEP_MIN
 from meshcache.store.layout import MAIN, PAGE, SMALL, Layout, Ring
-from meshcache.store.reservation import STEP_MIN
 from meshcache.store.reserves import sum_declared
 from meshcache.store.store import Store
 

@@ -10,7 +10,7 @@ from meshcache.clock import monotonic
 from meshcache.lifecycle.attached import Attached
 from meshcache.lifecycle.lifecycle import Lifecycle
 from meshcache.logs import Logger
-from meshcache.memoized.aliases import Aliases, has_doubts, list_aliases
+from meshcache.memoized.aliases.aliases import Aliases, has_doubts, list_aliases
 from meshcache.memoized.identity.splits import SplitMonitor
 from meshcache.model import Member
 from meshcache.operations.region import Region

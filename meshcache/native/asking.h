@@ -73,7 +73,7 @@ fast_share(PyObject *self, PyObject *const *given, size_t nargs, PyObject *names
     return fast_otherwise(self, given, nargs, names);
 }
 
-/* (kind, number, epoch, strings) -> frame, as codec/requests.py */
+/* (kind, number, epoch, strings) -> frame, as wire/requests.py */
 static PyObject *
 fast_request(PyObject *self, PyObject *const *given, size_t nargs, PyObject *names)
 {
@@ -112,7 +112,7 @@ fast_request(PyObject *self, PyObject *const *given, size_t nargs, PyObject *nam
     return frame;
 }
 
-/* A sequence of items, as codec/requests.py has them. */
+/* A sequence of items, as wire/requests.py has them. */
 typedef struct {
     PyObject_VAR_HEAD
     PyObject *frame;
@@ -165,7 +165,7 @@ static PyType_Spec items_spec = {
     .slots = items_slots,
 };
 
-/* (frame) -> (number, epoch, items), as codec/requests.py */
+/* (frame) -> (number, epoch, items), as wire/requests.py */
 static PyObject *
 fast_parse(PyObject *self, PyObject *const *given, size_t nargs, PyObject *names)
 {

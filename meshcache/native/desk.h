@@ -1,5 +1,5 @@
 /* Answering other hosts without the GIL: what transport/tcp_server.py does with
- * engine/requests/reads.py, for as long as nothing unusual is asked. So an answer does not
+ * requests/immediate.py, for as long as nothing unusual is asked. So an answer does not
  * wait for what this process computes. Other frames are queued for Python, and their
  * connection is served on. */
 #ifndef MESHCACHE_DESK_H

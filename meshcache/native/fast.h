@@ -150,7 +150,7 @@ fast_list_orders(PyObject *self, PyObject *const *arguments, size_t count, PyObj
     return fast_otherwise(self, arguments, count, names);
 }
 
-/* (key) -> bytes, as codec/forms.py */
+/* (key) -> bytes, as memoized/aliases/forms.py */
 static PyObject *
 fast_list_tags(PyObject *self, PyObject *const *arguments, size_t count, PyObject *names)
 {

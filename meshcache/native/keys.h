@@ -437,7 +437,7 @@ key_find_tags(const uint8_t *key, size_t size, char *found, int depth)
     return 1;
 }
 
-/* The tags in an encoded key, as `list_tags` in codec/forms.py; NULL without an error:
+/* The tags in an encoded key, as `list_tags` in aliases/forms.py; NULL without an error:
  * Python knows. */
 static PyObject *
 key_list_tags(PyObject *key)

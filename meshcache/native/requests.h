@@ -1,6 +1,6 @@
-/* The answer to another host's request, as engine/requests/reads.py makes it, where that
+/* The answer to another host's request, as requests/immediate.py makes it, where that
  * takes no more than a look at the store or a quiet change. The bytes are those of
- * codec/requests.py. */
+ * wire/requests.py. */
 #ifndef MESHCACHE_REQUESTS_H
 #define MESHCACHE_REQUESTS_H
 
@@ -738,7 +738,7 @@ reply_to(reply *to, const shelf *from, const char *start, size_t size, uint64_t 
 }
 
 /* (segments, shared, frame, epoch, now, most) -> (answer, hits, misses, away), as
- * engine/requests/reads.py */
+ * requests/immediate.py */
 static PyObject *
 fast_answer(PyObject *self, PyObject *const *given, size_t nargs, PyObject *names)
 {

@@ -1,4 +1,4 @@
-/* Reserve more of a ring without the GIL, as store/reservation.py and host/memory.py do.
+/* Reserve more of a ring without the GIL, as store/growth.py and host/memory.py do.
  * Python tells each segment how much the container can spare. Beyond that, or if the system
  * has no memory, the write is left to Python, which may cap the ring. */
 #ifndef MESHCACHE_RESERVATION_H

@@ -21,7 +21,7 @@ from meshcache.codec.failure import Failure, encode_failure
 from meshcache.config import Config
 from meshcache.engine.effects import Respond
 from meshcache.engine.engine import Engine
-from meshcache.engine.requests.reads import serve_read
+from meshcache.engine.requests.immediate import serve_read
 from meshcache.errors import RemoteProtocolError
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store

@@ -14,7 +14,7 @@ from meshcache.engine.effects import Changed
 from meshcache.lifecycle import lifecycle, maintenance, member, wallclock
 from meshcache.lifecycle.maintenance import Event, Maintenance, Task
 from meshcache.lifecycle.servers import rq
-from meshcache.memoized.aliases import list_aliases
+from meshcache.memoized.aliases.aliases import list_aliases
 from meshcache.model import State
 
 

@@ -17,7 +17,7 @@ import meshcache
 from meshcache.codec.keys import encode_key
 from meshcache.integrations.changes import Dependency, Invalidation, Transaction
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
-from meshcache.memoized import aliases, usage
+from meshcache.memoized.aliases import aliases, usage
 from meshcache.memoized.invalidations import InvalidationBatch
 from meshcache.results import UNANSWERED
 from meshcache.testing import isolated

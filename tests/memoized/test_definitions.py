@@ -14,7 +14,7 @@ import pytest
 
 from meshcache import MISSING
 from meshcache.codec import definitions
-from meshcache.memoized import usage
+from meshcache.memoized.aliases import usage
 from meshcache.testing import isolated
 from tests.memoized.test_contents import memoize
 

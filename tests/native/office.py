@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from meshcache import native
-from meshcache.engine.requests.reads import ServingContext
+from meshcache.engine.requests.immediate import ServingContext
 from meshcache.store.layout import SharedHeader
 from meshcache.store.store import Store
 from meshcache.transport.channel import create_channel

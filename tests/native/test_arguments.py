@@ -12,10 +12,11 @@ from random import Random
 
 import pytest
 
-from meshcache.codec import forms, keys
+from meshcache.codec import keys
 from meshcache.codec.keys import MAX_KEY_BYTES, MAX_KEY_DEPTH, strip_details
 from meshcache.errors import KeyRefused
 from meshcache.memoized import calls
+from meshcache.memoized.aliases import forms
 from tests.native.conftest import needs_gil
 
 pytestmark = pytest.mark.usefixtures("compiled")

@@ -12,7 +12,7 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.compression import Compression
 from meshcache.codec.counters import NUMBERS
 from meshcache.codec.envelope import Envelope, Kind
-from meshcache.engine.requests.reads import _try_now, describe_write
+from meshcache.engine.requests.immediate import _try_now, describe_write
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock, WriteResult, apply_write

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.engine.requests.reads import serve_read
+from meshcache.engine.requests.immediate import serve_read
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash, partition_of
 from meshcache.host.stores import open_private_store
 from meshcache.host.wakeups import Port

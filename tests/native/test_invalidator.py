@@ -10,7 +10,7 @@ import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns, version_at
 from meshcache.codec.envelope import Envelope
-from meshcache.engine.requests.reads import _try_now
+from meshcache.engine.requests.immediate import _try_now
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store

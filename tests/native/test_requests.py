@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK
-from meshcache.engine.requests.reads import serve_read
+from meshcache.engine.requests.immediate import serve_read
 from meshcache.errors import KeyRefused, SerializationError, ValueTooLarge
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store

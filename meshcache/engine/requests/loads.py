@@ -19,8 +19,8 @@ from meshcache.engine.context import Context
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.ops import EndLoad, Register, RunEnded
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.requests.immediate import redirect
 from meshcache.engine.requests.leases import LeaseReleases
-from meshcache.engine.requests.reads import redirect
 from meshcache.engine.requests.waiting import Fetch
 from meshcache.hashing import key_hash
 from meshcache.model import NodeId

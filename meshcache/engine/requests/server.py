@@ -12,9 +12,9 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.requests.immediate import RequestHandler
 from meshcache.engine.requests.listings import request_listing, serve_listing
 from meshcache.engine.requests.loads import LoadServer
-from meshcache.engine.requests.reads import RequestHandler
 from meshcache.engine.requests.reports import ReportCollector
 from meshcache.engine.requests.waiting import Fetch, WaitingRequests
 from meshcache.wire.gateways import ListKeys, ListStoredKeys

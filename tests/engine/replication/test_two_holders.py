@@ -9,7 +9,7 @@ import pytest
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication.backup_host import BackupHost
 from meshcache.engine.replication.backup_sender import BackupSender
-from meshcache.engine.requests import reads
+from meshcache.engine.requests import immediate
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.model import State
@@ -151,7 +151,7 @@ def refuse_changes(monkeypatch, status):
         return status
         yield
 
-    monkeypatch.setattr(reads, "accept_changes", refuse)
+    monkeypatch.setattr(immediate, "accept_changes", refuse)
     monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
 
 

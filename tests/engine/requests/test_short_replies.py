@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from meshcache.engine.requests.reads import RequestHandler
+from meshcache.engine.requests.immediate import RequestHandler
 from meshcache.wire.requests import WRITE
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old
 

@@ -7,13 +7,16 @@ from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from meshcache.codec.equality import (
+from meshcache.codec.keys import join_elements, split_elements
+from meshcache.codec.values import MsgpackCodec
+from meshcache.errors import SerializationError
+from meshcache.memoized.aliases.equality import (
     apply_equal,
     find_equal_form,
     is_equal_form,
     make_common,
 )
-from meshcache.codec.forms import (
+from meshcache.memoized.aliases.forms import (
     ARGUMENTS,
     MAX_BYTES,
     MAX_KEYS,
@@ -25,9 +28,6 @@ from meshcache.codec.forms import (
     count_class_keys,
     split_key,
 )
-from meshcache.codec.keys import join_elements, split_elements
-from meshcache.codec.values import MsgpackCodec
-from meshcache.errors import SerializationError
 from meshcache.memoized.arguments import Signature
 
 MAX_SIGNATURES: Final = 8

@@ -5,7 +5,7 @@ from itertools import permutations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.testing.history import (
+from tests.simulation.history import (
     Read,
     Stale,
     Write,

@@ -11,7 +11,9 @@ import pytest
 from meshcache.membership.core import Changed, Reached
 from meshcache.membership.settings import Settings
 from meshcache.model import NodeId, State
-from meshcache.testing import Conditions, InvariantBroken, Invariants, Simulator
+from tests.simulation.invariants import InvariantBroken, Invariants
+from tests.simulation.network import Conditions
+from tests.simulation.simulator import Simulator
 
 
 def cluster(nodes: int, seed: int = 1, **options) -> Simulator:

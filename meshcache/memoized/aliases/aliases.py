@@ -1,7 +1,7 @@
 """Let an invalidation reach the other keys of the same call, its *aliases*.
 
-A call has another key if an argument is written in another form (`codec.forms` and
-`codec.equality`), or if a release has another signature. One entry of the cache records
+A call has another key if an argument is written in another form (`forms` and
+`equality`), or if a release has another signature. One entry of the cache records
 a function's `Usage`:
 
     1. A caller adds its signature and its form to the record, and then loads.
@@ -29,21 +29,25 @@ from weakref import WeakSet
 from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
-from meshcache.codec.equality import MAX_EQUAL_FORMS, extend_equal_forms, list_own_forms
-from meshcache.codec.forms import PLAIN_FORM, Form, TooManyKeys, split_key
 from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable
-from meshcache.hashing import VARIANT, VARIANT_BYTES, strip_variant
+from meshcache.hashing import VARIANT_BYTES, strip_variant
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.logs import Logger
-from meshcache.memoized.arguments import Binder, Signature
-from meshcache.memoized.usage import (
+from meshcache.memoized.aliases.equality import (
+    MAX_EQUAL_FORMS,
+    extend_equal_forms,
+    list_own_forms,
+)
+from meshcache.memoized.aliases.forms import PLAIN_FORM, Form, TooManyKeys, split_key
+from meshcache.memoized.aliases.usage import (
     Usage,
     decode_usage,
     find_forms,
     get_place,
     has_room_for_classes,
 )
+from meshcache.memoized.arguments import Binder, Signature
 from meshcache.operations.invalidations import clear
 from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.region import Region, list_stored_keys, open_internal_region
@@ -65,8 +69,6 @@ MAX_RECORD_BYTES: Final = 512 * 1024
 FURTHER_ARGUMENTS: Final[Form] = frozenset({("further", ("plain", b""))})
 """Records that a batch function has got more than its keys. No key has this place."""
 
-FORMER: Final = VARIANT.ljust(VARIANT_BYTES, b"\0")
-"""The variant that marks a call's key in release 0.10, which is always an alias."""
 
 _log: Final = Logger("meshcache.values")
 
@@ -183,9 +185,9 @@ class Aliases:
         return result
 
     def delete_around_load(
-        self, runtime: Runtime | None, keys: Sequence[bytes], steps: Steps[Result]
+        self, runtime: Runtime | None, key: bytes, steps: Steps[Result]
     ) -> Steps[Result]:
-        """Run *steps*, which load the first of these keys, and delete its aliases.
+        """Run *steps*, which load this full key, and delete its aliases.
 
         If all results must be removed for that, they are removed first. Restoring the
         result afterwards could undo an invalidation that came during the load.
@@ -193,11 +195,11 @@ class Aliases:
         if runtime is not None:
             yield from self.synchronize(runtime)
             try:
-                self._list_aliases(keys, self._recall(runtime).known)
+                self._list_aliases([key], self._recall(runtime).known)
             except TooManyKeys:
                 self._warn_of_clearing()
             else:
-                return (yield from self.delete_after(runtime, keys, steps))
+                return (yield from self.delete_after(runtime, [key], steps))
             yield from clear(self._region, runtime)
         return (yield from steps)
 
@@ -271,16 +273,7 @@ class Aliases:
         own = {strip_variant(key).partition(b"\0")[2] for key in keys}
         found = {each for key in own for each in known.list_keys(key, self._signature)}
         stored = {each for key in found for each in list_stored_keys(prefix + key)}
-        own -= {
-            key[VARIANT_BYTES:].partition(b"\0")[2]
-            for key in keys
-            if key.startswith(FORMER)
-        }
         return sorted(stored - {self._region.shorten_key(prefix + key) for key in own})
-
-    def mark_former(self, encoded: bytes) -> bytes:
-        """Return the key to pass after a call's own, if `encode_former` differs."""
-        return FORMER + strip_variant(self._region.prefix) + encoded
 
     def _warn_of_unrecorded(self, key: bytes, known: Usage) -> None:
         label, encoded = self._region.label, strip_variant(key).partition(b"\0")[2]

@@ -13,7 +13,7 @@ from math import prod
 from typing import Any, Final
 from uuid import UUID
 
-from meshcache.codec.forms import TooManyKeys
+from meshcache.memoized.aliases.forms import TooManyKeys
 
 MAX_SPELLINGS: Final = 64
 """The most combinations for one call: those of six numbers, or of three UUIDs."""

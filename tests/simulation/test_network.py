@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from meshcache.testing.network import Arrival, Conditions, Lost, Made, MemoryNetwork
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
+from tests.simulation.network import Arrival, Conditions, Lost, Made, MemoryNetwork
 
 STEADY = Conditions(delay=0.001, jitter=0.0)
 

@@ -7,16 +7,11 @@ from collections import Counter
 import pytest
 
 from meshcache.membership.settings import Settings
-from meshcache.testing import (
-    Conditions,
-    NotSettled,
-    Simulator,
-    chaos,
-    plan,
-    run,
-    settling_bound,
-)
-from meshcache.testing.__main__ import main
+from tests.simulation import chaos
+from tests.simulation.__main__ import main
+from tests.simulation.chaos import NotSettled, plan, run, settling_bound
+from tests.simulation.network import Conditions
+from tests.simulation.simulator import Simulator
 
 
 @pytest.mark.slow
@@ -98,7 +93,7 @@ def test_a_failure_explains_how_to_reproduce_it():
     with pytest.raises(NotSettled, match=r"0 has .* DEAD") as failure:
         run(11, nodes=3, script=never_heal)
 
-    assert ["replay: python -m meshcache.testing --seed 11"] == failure.value.__notes__
+    assert ["replay: python -m tests.simulation --seed 11"] == failure.value.__notes__
 
 
 def test_the_command_line_runs_many_seeds_or_shows_one(capsys):
@@ -113,4 +108,4 @@ def test_the_command_line_reports_the_failing_seed(capsys, monkeypatch):
     monkeypatch.setattr(Simulator, "agreed", lambda self: False)
 
     assert 1 == main(["--seeds", "1", "--nodes", "3", "--seconds", "10"])
-    assert "replay: python -m meshcache.testing --seed 0" in capsys.readouterr().out
+    assert "replay: python -m tests.simulation --seed 0" in capsys.readouterr().out

@@ -14,7 +14,6 @@ An *owner* is a process, with its addresses and a codec. The caller supplies the
 from __future__ import annotations
 
 import random
-import warnings
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -227,11 +226,8 @@ class MemoryNetwork:
                 self._severed_at.pop((peer, address), None)
                 self._report_lost(peer, owner, address, now)
 
-    def pause(self, owner: str, now: float | None = None) -> None:
-        """Pause a process, as SIGSTOP does; frames queue up. *now* is deprecated."""
-        if now is not None:
-            message = "The argument `now` of pause() has no effect; remove it."
-            warnings.warn(message, DeprecationWarning, stacklevel=2)
+    def pause(self, owner: str) -> None:
+        """Pause a process, as SIGSTOP does; frames queue up."""
         self._hold(owner)
 
     def block(self, owner: str) -> None:

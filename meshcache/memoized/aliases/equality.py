@@ -22,9 +22,7 @@ place at three levels, and a form uses the coarsest at which its parts agree:
     1   the values of a dict and the items of a tuple have a place each
     2   every part has its own place, but a long list of one type has one for all items
 
-A place begins with "=" and its level, so releases that do not know these forms pass
-over them, and it ends with the tag of its part. Release 0.10 also has the set fields of
-a frozen model in its keys. Its forms for those are applied, but no new ones are made.
+A place begins with "=" and its level, and ends with the tag of its part.
 """
 
 from __future__ import annotations
@@ -39,7 +37,13 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from xxhash import xxh32_hexdigest
 
-from meshcache.codec.forms import (
+from meshcache.codec.keys import (
+    decode_key,
+    encode_key,
+    join_elements,
+    split_elements,
+)
+from meshcache.memoized.aliases.forms import (
     CONTAINERS,
     PLAIN_FORM,
     Form,
@@ -48,12 +52,6 @@ from meshcache.codec.forms import (
     join_parts,
     list_item_tags,
     list_tags,
-)
-from meshcache.codec.keys import (
-    decode_key,
-    encode_key,
-    join_elements,
-    split_elements,
 )
 
 _Places: TypeAlias = tuple[str, str, str]
@@ -117,7 +115,7 @@ def is_equal_form(form: Form) -> bool:
 
 
 def list_own_forms(known: Iterable[Form]) -> list[Form]:
-    """Return the equal forms, without those that release 0.10 has for frozen models."""
+    """Return the equal forms, without those of frozen models in a record of 0.10."""
     equal = filter(is_equal_form, known)
     return [form for form in equal if not any("V" in place[:-1] for place, _ in form)]
 
@@ -155,7 +153,7 @@ def apply_equal(common: bytes, form: Form) -> bytes:
     styled = [place for place, style in form if style != _AS_IS]
 
     def write(key: bytes, places: _Places) -> bytes:
-        kind, in_list = _get_kind(key), f"{places[2].rpartition('.')[0]}.*"
+        kind, in_list = chr(key[0]), f"{places[2].rpartition('.')[0]}.*"
         found = (styles.get(at + kind) for at in (places[2], in_list, *places[1::-1]))
         if key[0] in CONTAINERS and any(has_place_in(key, at, styled) for at in places):
             key = join_parts(key, [write(*each) for each in _list_parts(key, places)])
@@ -240,32 +238,6 @@ def _name_key(key: bytes) -> str:
     return xxh32_hexdigest(key if key[:1] == _STR else make_common(key))
 
 
-def _get_kind(common: bytes) -> str:
-    """Return what the parts that may share a style have in common."""
-    if not (model := _split_model(common)):
-        return chr(common[0])
-    # A field that is None has usually not been set.
-    is_none = bytes(each == _NONE for each in split_elements(model[1][1:]))
-    return f"V{xxh32_hexdigest(model[0] + is_none)}"
-
-
-def _split_model(key: bytes) -> list[bytes]:
-    """Return a frozen model's class, fields, set fields, extra and private values."""
-    if key[:1] == _PAYLOAD:
-        name, payload = split_elements(key[1:])
-        match split_elements(payload[1:]) if payload[:1] == _LIST else None:
-            case [fields, given, _, _] as state if fields[:1] == _DICT:
-                return [name, *state] if given[:1] in {_NONE, _SET} else []
-    return []
-
-
-def _set_given(model: list[bytes], given: bytes) -> bytes:
-    name, fields, _, *rest = model
-    return _PAYLOAD + join_elements(
-        (name, _LIST + join_elements((fields, given, *rest)))
-    )
-
-
 def _read_style(key: bytes) -> tuple[bytes, Style]:
     """Return how a part is written, and its common key apart from its items."""
     tag = key[:1]
@@ -299,8 +271,6 @@ def _write_style(key: bytes, name: str, argument: bytes) -> bytes:
         return _BOOLS.get(key, key)
     if name == "frozenset":
         return _FROZENSET + key[1:]
-    if name == "given":
-        return _set_given(_split_model(key), argument)
     if name == "subclass":
         return _write_subclass(key, *split_elements(argument))
     if name in {"float", "decimal"}:
