@@ -226,7 +226,8 @@ class CacheTotals:
             if name not in self._settled:
                 name = name if len(self._settled) < MAX_NAMES else OTHER_NAME
                 self._settled.setdefault(name, Counter())
-            self._live[ref(counters, self._collected.append)] = name, counters.reader()
+            read = counters.reader() if counters.is_reported else dict
+            self._live[ref(counters, self._collected.append)] = name, read
 
     def exclude_past(self, counters: ReadCounters) -> None:
         """Leave out what tracked *counters* have counted so far."""

@@ -213,7 +213,8 @@ class FunctionIdentity:
         return get_namespace(self._inner).get("__package__") or ""
 
     @cached_property
-    def _root(self) -> str:
+    def root(self) -> str:
+        """The folder or archive of the function's project."""
         return find_root(self._file or str(Path.cwd() / "prompt"), self._package)
 
     def _compute(self, *, has_objects: bool, may_read_files: bool) -> None:
@@ -320,7 +321,7 @@ class FunctionIdentity:
         notebook = (
             getattr(find_shell(), "user_global_ns", None) if has_objects else None
         )
-        found = Walk(inner, self._root, notebook).run(
+        found = Walk(inner, self.root, notebook).run(
             self._function,
             {k: v for k, v in options.items() if not isinstance(v, Unset | None)},
             (reason for reason, applies in reasons.items() if applies),
@@ -334,7 +335,7 @@ class FunctionIdentity:
 
     def _add_release(self, node: Lifecycle, found: Dependencies) -> str:
         """Return the project's digest; add what else belongs to the release."""
-        release = find_release(self._root, self._defined, node.find_store_folder)
+        release = find_release(self.root, self._defined, node.find_store_folder)
         modules = found.modules
         is_embedded = self._file is None and is_compiled(self._inner)
         if is_embedded or find_program_folder() is not None:
@@ -353,7 +354,7 @@ class FunctionIdentity:
         """Count the configuration files of these names; return what is not covered."""
         if not names:
             return tuple(f"any file that {name} opens" for name in found.readers)
-        known = str(Path.cwd()), self._root, *found.folders
+        known = str(Path.cwd()), self.root, *found.folders
         folders = list_folders(known, found.texts)
         files = {name: find_files(name, folders) for name in names}
         for name in names:

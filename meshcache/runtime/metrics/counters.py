@@ -66,6 +66,7 @@ class ReadCounters:
 
     Attributes:
         near_hits: the count behind `near`, which compiled code advances faster.
+        is_reported: false for bookkeeping, which the cache's figures leave out.
     """
 
     __slots__ = (
@@ -73,6 +74,7 @@ class ReadCounters:
         "_counts",
         "_start",
         "_sums",
+        "is_reported",
         "near_hits",
         *TIERS,
         *OTHERS,
@@ -102,6 +104,7 @@ class ReadCounters:
         self._counts = {name: count() for name in (*names, *_AUDITS)}
         self._sums = dict.fromkeys(_SUMS, 0)
         self._start = dict.fromkeys((*TIERS, *OTHERS), 0)
+        self.is_reported = True
         self.near_hits: Final = self._counts["near"]
         for name in names:
             setattr(self, name, self._counts[name].__next__)
