@@ -577,23 +577,8 @@ def test_the_owner_reads_a_remote_write_immediately(pair, name, do, owned_by):
         assert value == do(owner, "get", key)
 
 
-@pytest.mark.parametrize("memoized", [False, True])
-def test_with_copy_callers_can_modify_their_values(solo, name, memoized):
-    cache = solo.cache(name, copy=True)
-    if memoized:
-        read = cache.memoize(name="f")(lambda: {"tags": ["a"]})
-    else:
-        cache.set("k", {"tags": ["a"]})
-        read = partial(cache.get, "k")
-    for _ in range(3):
-        read()["tags"].append("mine")
-
-    assert {"tags": ["a"]} == read()
-    assert solo.stats()["reads"]["near"] >= 2
-
-
 def test_without_copy_callers_share_the_near_value(solo, name):
-    cache = solo.cache(name)
+    cache = solo.cache(name, copy=False)
     cache.set("k", ["a"])
     cache.get("k")
 

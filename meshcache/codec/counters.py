@@ -11,8 +11,10 @@ from typing import Final, NamedTuple, final
 
 from meshcache.codec.blocks import LARGE, LimitExceeded, Parts
 from meshcache.codec.compression import MAX_EXPANDED
+from meshcache.codec.diagnostics import make_decode_error
 from meshcache.codec.msgpacked import MsgpackCodec
 from meshcache.codec.pickled import PickleCodec
+from meshcache.codec.retry import is_reproducible
 from meshcache.codec.values import BytesCodec, Codec, JsonCodec, StoreCodec
 from meshcache.errors import SerializationError
 
@@ -76,14 +78,20 @@ class CounterCodec:
         """Decode *data* from an offset; see `StoreCodec`."""
         data = data[start:]
         if data[:1] != _MARK:
-            return data if self._raw else self.inner.decode(data)
+            return data if self._raw else self._decode_inner(data)
         # The marker precedes either a counter or a value that starts with that byte.
         rest = data[1:]
-        return (self.inner if rest.startswith(_MARK) else NUMBERS).decode(rest)
+        return (self._decode_inner if rest.startswith(_MARK) else NUMBERS.decode)(rest)
 
-    def holds_arrays(self, data: bytes) -> bool:
-        """Return False: only the msgpack and pickle codecs know their contents."""
-        return False
+    def _decode_inner(self, data: bytes) -> object:
+        try:
+            return self.inner.decode(data)
+        except SerializationError:
+            raise
+        except Exception as error:  # A custom codec may raise anything.
+            if not is_reproducible(error, self.inner.decode, data):
+                raise
+            raise make_decode_error(self.name, error) from error
 
 
 def encode_counter(codec: Codec, number: int) -> bytes:

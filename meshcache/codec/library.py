@@ -21,7 +21,7 @@ from meshcache.codec.zones import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
 
 _IMPORTABLE_MODULES: Final = frozenset({"http", "markupsafe"})
@@ -201,16 +201,6 @@ def is_immutable(name: str) -> bool:
 def find_library_converter_by_name(name: str) -> Converter | None:
     """Return the converter for a class by its name, importing its module if needed."""
     return _make_converter(_import_class(name), name) if name in _CONVERSIONS else None
-
-
-def mentions_arrays(data: bytes, names: Mapping[str, tuple[bytes, ...]]) -> bool:
-    """Return whether *data* contains one of the *names* of an imported library."""
-    return any(
-        name in data
-        for library, known in names.items()
-        if library in sys.modules
-        for name in known
-    )
 
 
 def import_allowed_module(name: str) -> None:

@@ -28,7 +28,6 @@ from meshcache.codec.extensions import (
     decode_scalar,
     pack_zone_if_possible,
 )
-from meshcache.codec.library import mentions_arrays
 from meshcache.codec.packing import pack_value
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import unpack_zone
@@ -42,12 +41,6 @@ _AS_FLOAT: Final = 1
 
 _LONG_FLAT_HEADERS: Final = frozenset(b"\xc5\xc6\xda\xdb")
 """The first bytes of a value that is nothing but a long str or bytes object."""
-
-_ARRAY_NAMES: Final = {
-    "numpy": (b"numpy:ndarray",),
-    "pandas": (b"pandas:DataFrame", b"pandas:Series"),
-    "polars": (b"polars:",),
-}
 
 
 class Support(NamedTuple):
@@ -129,10 +122,6 @@ class MsgpackCodec:
                 f"The {format_class(type(value))} cannot be encoded: "
                 f"{format_error(error)} {explain_class_floor(type(value))}".rstrip()
             ) from error
-
-    def holds_arrays(self, data: bytes) -> bool:
-        """Return whether *data* may hold a mutable array or frame."""
-        return data[0] not in _LONG_FLAT_HEADERS and mentions_arrays(data, _ARRAY_NAMES)
 
 
 def _decode(

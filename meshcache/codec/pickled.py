@@ -12,7 +12,6 @@ from typing import Final, final
 
 from meshcache.codec.blocks import LARGE, LimitExceeded, Parts, join_parts
 from meshcache.codec.diagnostics import format_class, format_error, make_decode_error
-from meshcache.codec.library import mentions_arrays
 from meshcache.codec.msgpacked import MsgpackCodec
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.types import SENTINEL_TYPES
@@ -22,12 +21,6 @@ _PROTOCOL: Final = 5
 """The newest pickle protocol that every supported Python can read."""
 _HEADER: Final = b"\x80"
 """The start of every pickle. No msgpack integer starts this way."""
-
-_ARRAY_NAMES: Final = {
-    "numpy": (b"ndarray", b"_frombuffer"),
-    "pandas": (b"DataFrame", b"Series"),
-    "polars": (b"polars",),
-}
 
 _numbers: Final = MsgpackCodec()
 
@@ -89,10 +82,6 @@ class PickleCodec:
                 raise
             raise make_decode_error(self.name, error) from error
         return value
-
-    def holds_arrays(self, data: bytes) -> bool:
-        """Return whether *data* may hold a mutable array or frame."""
-        return mentions_arrays(data, _ARRAY_NAMES)
 
 
 @final

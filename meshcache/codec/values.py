@@ -44,8 +44,7 @@ class Codec(Protocol):
 
     `decode(encode(v))` must equal `v`, have the same types at every depth, and share no
     mutable state with it. If that is impossible, `encode` raises SerializationError.
-    `decode` raises SerializationError for malformed bytes, which the cache counts and
-    treats as a miss.
+    If `decode` raises, the cache counts that and treats the value as a miss.
     """
 
     @property
@@ -77,9 +76,6 @@ class StoreCodec(Codec, Protocol):
         With `owned`, the caller gives up *data*: arrays in the result may use its
         memory, so it must not be decoded again.
         """
-
-    def holds_arrays(self, data: bytes) -> bool:
-        """Return whether *data*, which may have an envelope, may hold an array."""
 
 
 def codec(spec: str | Codec) -> Codec:

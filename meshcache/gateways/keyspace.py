@@ -87,7 +87,7 @@ class Keyspace:
 
     def __init__(self, name: str, node: Node) -> None:
         # Clients choose their own TTLs and keep their own near caches.
-        self._cache: Final = Cache(name, node=node, ttl=None, jitter=0.0, near_ttl=0)
+        self._cache: Final = Cache(name, node=node, ttl=None, near_ttl=0)
         self._region: Final = self._cache.region
         self._str_prefix: Final = self._region.prefix + b"s"
         self._bytes_prefix: Final = self._region.prefix + b"b"

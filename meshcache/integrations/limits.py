@@ -147,7 +147,6 @@ class _Common:
             name,
             node=node,
             near_ttl=0,
-            jitter=0,
             reserve=reserve,
             outage_timeout=outage_timeout,
         )

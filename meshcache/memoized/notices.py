@@ -1,4 +1,4 @@
-"""Report the options of a cache or a memoized function that have no effect."""
+"""Refuse options that can only be mistakes, and report those that have no effect."""
 
 from __future__ import annotations
 
@@ -7,20 +7,45 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from meshcache.config.notices import log_notice
+from meshcache.errors import ConfigError
 from meshcache.hashing import split_region
+from meshcache.memoized.arguments import signature_of
 from meshcache.model import UNSET
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
 from meshcache.redaction import describe_callable
 from meshcache.runtime.runtime import Runtime
 
-_PLACEHOLDER: Final = re.compile(r"\{[^\W\d]\w*([.:!\[][^{}]*)?\}")
+_PLACEHOLDER: Final = re.compile(r"\{([^\W\d]\w*)(?:[.:!\[][^{}]*)?\}")
 """A field of a format string, such as `{id}`, `{user.id}` or `{name:lower}`."""
 
+_TEMPLATE_ADVICE: Final = (
+    'meshcache fills in no templates; write tags=lambda id: [f"user:{id}"] with the '
+    "function's parameters"
+)
 SOFT_TIMEOUT_ADVICE: Final = (
     "soft_timeout has no effect without stale_if_error, which keeps the value to "
     "serve instead; set that too"
 )
+
+
+def check_bare_number(cache: Region, number: int, options: Mapping[str, Any]) -> None:
+    """Refuse `cache.memoize(10)`, unless it is the stand-in for `lru_cache`."""
+    if cache.name != "memoize" and "ttl" not in options:
+        raise ConfigError(
+            f"memoize({number}) could mean seconds, as in Flask-Caching, or a maxsize, "
+            f"as in lru_cache; write memoize(ttl={number}), or leave the number out"
+        )
+
+
+def check_tags(function: Callable[..., Any], settings: Settings) -> None:
+    """Refuse a tag with the placeholder of a parameter, which nothing invalidates."""
+    for tag in _list_templates(settings):
+        if signature_of(function).parameters.keys() & _PLACEHOLDER.findall(tag):
+            raise ConfigError(
+                f"{describe_callable(function)}: the tag {tag!r:.80} names a "
+                f"parameter, but {_TEMPLATE_ADVICE}"
+            )
 
 
 def report_unused_options(
@@ -31,7 +56,11 @@ def report_unused_options(
     size: int | None = None,
 ) -> None:
     """Log which *options* do nothing for *function*. *size* was given by position."""
-    problems = [*_list_templates(settings), *_list_unpaired(cache, settings, options)]
+    problems = [
+        f"the tag {tag!r:.80} is used as it is, because {_TEMPLATE_ADVICE}"
+        for tag in _list_templates(settings)[:1]
+    ]
+    problems += _list_unpaired(cache, settings, options)
     if size is not None and size > 0 and "ttl" not in options:
         problems.append(
             f"the number in memoize({size}) is a maxsize, as for lru_cache, and has no "
@@ -46,32 +75,10 @@ def report_unused_options(
         log_notice(f"{describe_callable(function)}: {problem}")
 
 
-def is_invalid_key(key: object) -> bool:
-    """Return whether the option `key` is given, but is not a function."""
-    return key is not None and not callable(key)
-
-
-def explain_invalid_key(option: object) -> str:
-    """Return the message for an option `key` that cannot be called."""
-    return (
-        f"key={option!r:.80} is not a function, and meshcache fills in no templates; "
-        'remove it to use all arguments, or write key=lambda id: f"user:{id}" with '
-        "the function's parameters"
-    )
-
-
-def _list_templates(settings: Settings) -> Iterator[str]:
-    if is_invalid_key(settings.key):
-        yield explain_invalid_key(settings.key)
+def _list_templates(settings: Settings) -> list[str]:
     tags = () if callable(settings.tags) else settings.tags
-    for tag in [tags] if isinstance(tags, str) else tags:
-        if _PLACEHOLDER.search(tag):
-            yield (
-                f"the tag {tag!r:.80} is used as it is, because meshcache fills in no "
-                'templates; write tags=lambda id: [f"user:{id}"] with the function\'s '
-                "parameters"
-            )
-            return
+    listed = [tags] if isinstance(tags, str) else tags
+    return [tag for tag in listed if _PLACEHOLDER.search(tag)]
 
 
 def _list_unpaired(

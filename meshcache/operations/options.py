@@ -133,7 +133,7 @@ def settings_of(
         codec(options["codec"])
     compression = parse_compression(options.get("compress"))
     return Settings(
-        key=options.get("key"),
+        key=_checked_key(options.get("key")),
         ignore=(ignore,) if isinstance(ignore, str) else tuple(ignore),
         name=options.get("name"),
         version=_checked_version(options.get("version", 1)),
@@ -271,6 +271,16 @@ def _advise_option(name: str) -> str:
     if name in {"timeout", "default_timeout", "expire", "expires", "expiration_time"}:
         return "the time after which an entry expires is ttl; "
     return ""
+
+
+def _checked_key(option: object) -> Callable[..., object] | None:
+    if option is None or callable(option):
+        return option
+    raise ConfigError(
+        f"key={option!r:.80} is not a function, and meshcache fills in no templates; "
+        'remove it to use all arguments, or write key=lambda id: f"user:{id}" with '
+        "the function's parameters"
+    )
 
 
 def _checked_version(version: object) -> int:

@@ -12,6 +12,7 @@ from time import perf_counter
 from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic
+from meshcache.codec.blocks import LARGE
 from meshcache.codec.envelope import MARK, Envelope, Kind, read_metadata, unwrap
 from meshcache.codec.failure import Failure, decode_failure
 from meshcache.codec.keys import encode_key, full_key
@@ -36,6 +37,7 @@ from meshcache.operations.remote.retry import (
     IndexedItem,
     find_turn,
 )
+from meshcache.operations.sharing import EncodedValue, is_immutable
 from meshcache.operations.steps import Steps, run
 from meshcache.operations.timing import CallTimer, Subject
 from meshcache.redaction import redact_key
@@ -90,7 +92,7 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
     value = find_near(region, monotonic, near_key)
     if value is MISSING:
         return read_host(region, runtime, near_key, key, monotonic())
-    return region.codec.decode(value) if region.copy else value
+    return value.decode() if type(value) is EncodedValue else value
 
 
 def read_host(  # noqa: PLR0917 - the hot path
@@ -179,23 +181,26 @@ def _decode_and_cache(
         if cached.failure is not None or cached.age is not Age.FRESH:
             return MISSING
         return cached.value
-    value = region.codec.unpack(encoded, 0, _can_give_up(region, runtime, encoded))
-    if region.may_cache_near(encoded):
-        kept = encoded if region.copy else value
-        until = min(expires, now + region.near_seconds)
-        runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
+    value = region.codec.unpack(encoded, 0, _can_give_up(region, encoded))
+    kept = value
+    if region.copy and not is_immutable(value):
+        if len(encoded) >= LARGE:
+            return value
+        kept = EncodedValue(region.codec.unpack, encoded)
+    until = min(expires, now + region.near_seconds)
+    runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
     return value
 
 
-def _can_give_up(region: Region, runtime: Runtime, stored: bytes) -> bool:
+def _can_give_up(region: Region, stored: bytes) -> bool:
     """Return whether arrays may use the memory of *stored*: no near entry keeps it."""
-    return not region.copy or len(stored) > runtime.config.near_bytes
+    return not region.copy or len(stored) >= LARGE
 
 
 def near_value(region: Region, near_key: object) -> Any:
     """Return the near cache's value for *near_key*, or MISSING."""
     value = find_near(region, monotonic, near_key)
-    return region.codec.decode(value) if region.copy and value is not MISSING else value
+    return value.decode() if type(value) is EncodedValue else value
 
 
 def host_value(
@@ -264,7 +269,7 @@ def _classify(  # noqa: PLR0917
         if envelope.compression:
             envelope = unwrap(body).decompress()
             body, start = envelope.body, 0
-    owned = owned and _can_give_up(region, runtime, got.value)
+    owned = owned and _can_give_up(region, got.value)
     value = region.codec.unpack(body, start, owned)
     if (
         region.near_seconds
@@ -295,16 +300,21 @@ def cache_near(
     A plain value has no *envelope*. That of an uncompressed value may lack its body.
     """
     stamp, body, until, now = got.stamp, got.value, got.expires, monotonic()
-    if stamp is not None and envelope is not None:
-        stamp = stamp.tagged(envelope.tags) if envelope.tags else stamp
-        until = region.freshness.near_until(envelope, until, now)
-        if region.copy or (envelope.body and region.copy is None):
-            body = (envelope if envelope.body else unwrap(body)).decompress().body
-    if stamp is None or not region.may_cache_near(body):
+    if stamp is None:
         return
-    kept, until = body if region.copy else value, min(until, now + region.near_seconds)
-    size, tags = len(got.value), () if envelope is None else envelope.tags
-    runtime.near.put(near_key, kept, until, stamp, size, now, region.shelf, tags)
+    if envelope is not None:
+        if envelope.tags and (stamp := stamp.tagged(envelope.tags)) is None:
+            return
+        until = region.freshness.near_until(envelope, until, now)
+    if region.copy and not is_immutable(value):
+        if len(body) >= LARGE:
+            return
+        if envelope is not None:
+            body = (envelope if envelope.body else unwrap(body)).decompress().body
+        value = EncodedValue(region.codec.unpack, body)
+    until = min(until, now + region.near_seconds)
+    size, tags = len(body), () if envelope is None else envelope.tags
+    runtime.near.put(near_key, value, until, stamp, size, now, region.shelf, tags)
 
 
 def read(

@@ -185,8 +185,6 @@ KINDS = {
         {},
         {"stale": 9},
         {"compress": "zlib"},
-        {"copy": True},
-        {"copy": True, "stale": 9},
     ],
     ids=str,
 )
@@ -222,7 +220,6 @@ def test_changing_a_result_in_place_does_not_affect_other_callers(
 @pytest.mark.parametrize("codec", ["msgpack", "pickle"])
 @pytest.mark.parametrize("library", KINDS)
 def test_only_copy_false_shares_arrays(codec, library):
-    np = pytest.importorskip("numpy")
     value = KINDS[library][0](pytest.importorskip(library), 9)
 
     def is_shared(value, **options):
@@ -234,7 +231,6 @@ def test_only_copy_false_shares_arrays(codec, library):
     with isolated():
         assert is_shared(value, copy=False)
         assert not is_shared(value)
-        assert is_shared({"mean": np.float64(1)})
 
 
 @pytest.mark.slow

@@ -287,10 +287,13 @@ def test_a_background_refresh_never_stores_a_later_argument(kind, expected, unti
         ((), {"maxsize": -1}),
     ],
 )
-def test_the_arguments_of_lru_cache_are_accepted(cache, args, kwargs):
-    ours, theirs = (d(*args, **kwargs)(join_keys) for d in (cache.memoize, lru_cache))
+def test_the_arguments_of_lru_cache_are_accepted(args, kwargs):
+    ours, theirs = (
+        d(*args, **kwargs)(join_keys) for d in (meshcache.memoize, lru_cache)
+    )
 
-    assert [theirs("a"), theirs("a")] == [ours("a"), ours("a")]
+    with isolated():
+        assert [theirs("a"), theirs("a")] == [ours("a"), ours("a")]
     assert theirs.cache_info()[:2] == ours.cache_info()[:2]
 
 

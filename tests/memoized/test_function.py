@@ -499,7 +499,7 @@ def test_callable_object_is_async_if_its_call_method_is(cache, runner):
         def __call__(self, n):
             yield n
 
-    made = cache.memoize(name="f")(Later())
+    made = cache.memoize(name="f", copy=False)(Later())
 
     async def main():
         return await made(7) is await made(7)

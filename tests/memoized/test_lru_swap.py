@@ -110,8 +110,8 @@ def test_none_is_cached(decorate):
     assert [7] == nothing.calls
 
 
-def test_a_result_is_the_same_object_each_time(decorate):
-    made = decorate(sorted_letters)
+def test_without_copy_a_result_is_the_same_object_each_time(solo, name):
+    made = solo.cache(name).memoize(copy=False)(sorted_letters)
 
     assert ["a", "b"] == made("ba")
     assert made("ba") is made("ba")

@@ -124,7 +124,8 @@ def test_instances_share_results_when_self_is_ignored(cache):
         def f(self, n):
             return [n]
 
-    assert Silent().f(1) is Silent().f(1)
+    assert [1] == Silent().f(1) == Silent().f(1)
+    assert 1 == Silent.f.cache_info().misses
     assert Silent().f.invalidate(1)
     assert MISSING is Silent().f.peek(1)
 
@@ -403,7 +404,8 @@ def test_static_methods_are_functions(cache, order):
         plain = order(staticmethod)(cache, "plain")(lambda n=0: [n])
 
     assert [2] == Tool.plain(2)
-    assert Tool.plain(2) is Tool().plain(n=2)
+    assert [2] == Tool().plain(n=2)
+    assert 1 == Tool.plain.cache_info().misses
     assert Tool.plain.invalidate(2)
     assert MISSING is Tool().plain.peek(2)
     assert "(n=0)" == str(inspect.signature(Tool().plain))

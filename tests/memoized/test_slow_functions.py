@@ -102,5 +102,5 @@ def test_each_host_says_why_whether_or_not_it_owns_the_key(pair, name, caplog):
 def test_a_batch_that_returns_other_keys_says_so(solo, name, caplog):
     cached = memoize_many(solo.cache(name), lambda ids: {int(n): n for n in ids})
 
-    assert [{}] * 6 == [cached(["7"]) for _ in range(6)]
+    assert [{7: "7"}] * 6 == [cached(["7"]) for _ in range(6)]
     assert 1 == caplog.text.count("the same type")

@@ -40,9 +40,7 @@ class Topology:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._cache = Cache(
-            _CACHE_NAME, node=node, ttl=_ADDRESS_TTL, jitter=0, near_ttl=0
-        )
+        self._cache = Cache(_CACHE_NAME, node=node, ttl=_ADDRESS_TTL, near_ttl=0)
         self._addresses: dict[bytes, Address] = {}
         self._shards: tuple[Shard, ...] = ()
         self.epoch = 0

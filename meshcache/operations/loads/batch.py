@@ -9,6 +9,10 @@ waiting, and loads all that it still lacks with one more call.
 With a `soft_timeout`, keys that have a stale value are loaded together in the
 background, and the stale values are returned if that takes too long.
 
+A loader may spell a key differently, as a database does with 7 for "7". So if it has no
+value for one key, but has one that was not requested, the absence may be false. It is
+then not stored, and the caller gets all that the loader has returned.
+
 Tags that the loader adds or inherits cannot be attributed to one key, so all keys of
 the call get them. If they are too many for an entry, the keys are loaded again in
 smaller groups.
@@ -27,6 +31,7 @@ from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
 from meshcache.codec.keys import encode_argument
+from meshcache.codec.types import NATIVE_TYPES
 from meshcache.engine.ops import Outcome
 from meshcache.hashing import key_hash
 from meshcache.model import MISSING
@@ -104,6 +109,8 @@ MIN_WAIT: Final = 0.001
 
 Loader: TypeAlias = Callable[[list[Any]], Any]
 """Takes the missing keys, and returns a mapping of their values or an awaitable."""
+
+_Refreshed: TypeAlias = dict[Any, CachedValue | None]
 
 
 class BatchCall(Protocol):
@@ -190,6 +197,7 @@ class _BatchLoad:
     Attributes:
         found: the results so far, not yet counted.
         stale: the keys whose stale values were used, and which need a refresh.
+        strays: what the loader has returned for this caller only; see `_find_strays`.
     """
 
     def __init__(self, region: Region, batch: Batch, *, read: bool) -> None:
@@ -198,6 +206,7 @@ class _BatchLoad:
         self.batch = batch
         self.found: dict[Any, CachedValue] = {}
         self.stale: list[_Key] = []
+        self.strays: dict[Any, Any] = {}
         # No caller waits for a refresh, so it cannot be part of a cycle.
         self.chain = current_chain() if read else ()
         self._unstorable = 0
@@ -230,7 +239,9 @@ class _BatchLoad:
             values[key] = record_read(region, cached).value
         for _ in range(len(keys) - len(values)):
             region.counters.miss()
-        return {key: values[key] for key in keys if key in values}
+        values = self.strays | values if self.strays else values
+        ordered = {key: values[key] for key in keys if key in values}
+        return ordered | values if self.strays else ordered
 
     def _read_local(
         self, runtime: Runtime, keys: list[Any], values: dict[Any, Any]
@@ -306,11 +317,21 @@ class _BatchLoad:
         for refresh in (late, found_late):
             max_wait = started + self.region.freshness.soft_timeout - monotonic()
             yield from refresh.execute(max_wait)
-            for name, cached in refresh.loaded.items():
-                near_key = self._locate(runtime, name)[0]
-                self.found[name] = copy_refreshed(
-                    self.region, runtime, near_key, cached
-                )
+            yield from self._use_refreshed(runtime, refresh)
+
+    def _use_refreshed(self, runtime: Runtime, refresh: _BatchRefresh) -> Steps[None]:
+        """Copy a refresh's results, and load those that cannot be copied."""
+        left: list[_Key] = []
+        for name, cached in refresh.loaded.items():
+            near_key = self._locate(runtime, name)[0]
+            if copy := cached and copy_refreshed(
+                self.region, runtime, near_key, cached
+            ):
+                self.found[name] = copy
+            else:
+                left.append(self._describe_key(runtime, name))
+        if left:
+            yield from self._load(left, {})
 
     def _await_others(
         self, runtime: Runtime, keys: list[_Key], values: dict[Any, Any]
@@ -523,13 +544,19 @@ class _BatchLoad:
         check_arguments(region, matches, scope)
         result = yield from run_loader(region, step, leases.values(), keys=len(keys))
         check_arguments(region, matches, scope)
-        loaded = _check_mapping(batch.loader, result)
-        if loaded and not any(key in loaded for key in keys):
-            region.streak.extend(
-                "the dict that it returned has none of the keys that it was given; "
-                "check that they have the same type"
-            )
-        return loaded
+        return self._set_strays_aside(keys, result)
+
+    def _set_strays_aside(self, keys: list[Any], result: object) -> Mapping[Any, Any]:
+        """Return the part of the loader's *result* for *keys* that may be stored."""
+        loaded = _check_mapping(self.batch.loader, result)
+        if not (strays := _find_strays(keys, loaded)):
+            return loaded
+        self.strays |= strays
+        self.region.streak.extend(
+            "the dict that it returned has other keys than it was given; check that "
+            "they have the same type and spelling"
+        )
+        return {key: loaded[key] for key in keys if key in loaded and key not in strays}
 
     def _load_groups(
         self, keys: list[_Key], leases: dict[Any, PendingLoad], size: int
@@ -558,7 +585,7 @@ class _BatchLoad:
 
     def single_request(self, key: _Key) -> LoadRequest:
         """Return the request that loads one key on its own."""
-        loader = _adapt_loader(self.batch.loader, key.key)
+        loader = self._adapt_loader(key.key)
         policy = self.batch.policy._replace(tags=key.op.tags)
         request = LoadRequest(key.near_key, key.op, loader, policy, BUILTIN)
         request.may_cancel = self.batch.may_cancel
@@ -566,6 +593,24 @@ class _BatchLoad:
             request.matches_key = partial(call.matches, [key.key])
             request.snapshot = lambda _: self.detach().single_request(key)
         return request
+
+    def _adapt_loader(self, key: Any) -> Callable[[], Any]:
+        """Adapt the batch loader to a single key."""
+
+        def found(loaded: object) -> Any:
+            values = self._set_strays_aside([key], loaded)
+            if key not in values:
+                raise Absent
+            return values[key]
+
+        async def later(loaded: Any) -> Any:
+            return found(await loaded)
+
+        def load_one() -> Any:
+            loaded = self.batch.loader([key])
+            return later(loaded) if isawaitable(loaded) else found(loaded)
+
+        return load_one
 
     def detach(self) -> _BatchLoad:
         """Return a load for the background, which the caller's changes do not reach."""
@@ -580,6 +625,7 @@ class _BatchRefresh:
 
     Attributes:
         loaded: the values to serve; the stale ones until the refresh has finished.
+            None stands for a row that may be among the strays, which are not shared.
     """
 
     def __init__(self, loading: _BatchLoad, runtime: Runtime, keys: list[_Key]) -> None:
@@ -587,7 +633,7 @@ class _BatchRefresh:
         self._runtime = runtime
         self._keys = keys
         self._ended = not keys
-        self.loaded = {key.key: key.old for key in keys if key.old}
+        self.loaded: _Refreshed = {key.key: key.old for key in keys if key.old}
 
     def execute(self, max_wait: float) -> Steps[None]:
         """Start the refresh if necessary, and wait up to *max_wait* seconds."""
@@ -607,7 +653,7 @@ class _BatchRefresh:
             if loaded is not PENDING:
                 self.loaded = loaded
 
-    def _steps(self, newer: _BatchLoad) -> Steps[dict[Any, CachedValue]]:
+    def _steps(self, newer: _BatchLoad) -> Steps[_Refreshed]:
         region, runtime = self._loading.region, self._runtime
         try:
             for key in (yield from newer.load_in_chunks(runtime, self._keys)):
@@ -622,28 +668,25 @@ class _BatchRefresh:
             for key in self._keys:
                 runtime.background.record_failure(key.op.key)
             raise
+        loaded: _Refreshed = {key.key: None for key in self._keys if newer.strays}
+        loaded.update(newer.found)
         # The caller may only check after the refresh has finished.
-        self.loaded, self._ended = newer.found, True
-        return newer.found
+        self.loaded, self._ended = loaded, True
+        return loaded
 
 
-def _adapt_loader(loader: Loader, key: Any) -> Callable[[], Any]:
-    """Adapt a batch loader to a single key."""
+def _find_strays(keys: list[Any], loaded: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the rows that may stand for absent *keys*, and what marks those as absent.
 
-    def found(loaded: object) -> Any:
-        values = _check_mapping(loader, loaded)
-        if key not in values:
-            raise Absent
-        return values[key]
-
-    async def later(loaded: Any) -> Any:
-        return found(await loaded)
-
-    def load_one() -> Any:
-        loaded = loader([key])
-        return later(loaded) if isawaitable(loaded) else found(loaded)
-
-    return load_one
+    A key is absent if it is omitted, or has None or an empty built-in value.
+    """
+    present = [key for key in keys if key in loaded]
+    if len(present) >= len(loaded):
+        return {}
+    rows = {k for k in present if type(loaded[k]) not in NATIVE_TYPES or loaded[k]}
+    if len(rows) == len(keys):
+        return {}
+    return {key: value for key, value in loaded.items() if key not in rows}
 
 
 def _check_mapping(loader: Loader, loaded: object) -> Mapping[Any, Any]:

@@ -17,11 +17,18 @@ from functools import partial
 from typing import Any, Final
 
 from meshcache.clock import monotonic
+from meshcache.codec.blocks import LimitExceeded
 from meshcache.codec.envelope import tags_of
 from meshcache.codec.failure import ABSENT_FAILURE, Failure
 from meshcache.config.capacity import DefaultTimeout
 from meshcache.engine.ops import EndLoad, Outcome
-from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
+from meshcache.errors import (
+    LoadError,
+    LoadTimeout,
+    MeshCacheError,
+    RecursiveLoad,
+    SerializationError,
+)
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.claims import LeaseClaims
 from meshcache.operations.loads.hooks import wrap_in_hooks
@@ -33,10 +40,10 @@ from meshcache.operations.loads.lease import (
     may_serve_stale,
     run_loader,
 )
-from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
 from meshcache.operations.remote.reads import read_one
+from meshcache.operations.sharing import contains_objects
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.operations.timing import Subject
 from meshcache.operations.writes import delete_many, write_one
@@ -293,13 +300,24 @@ def load_newer(
 
 def copy_refreshed(
     region: Region, runtime: Runtime, near_key: object, loaded: CachedValue
-) -> CachedValue:
-    """Return a background load's result for one of the callers that waited for it."""
-    if loaded.got.value and (region.copy or contains_objects(loaded.value)):
+) -> CachedValue | None:
+    """Return a background load's result for one of the callers that waited for it.
+
+    None means that it cannot be copied, so the caller must run the loader itself.
+    """
+    if not (region.copy or contains_objects(loaded.value)):
+        return loaded
+    if loaded.got.value:
         got = replace(loaded.got, stamp=None)
         if (copy := classify(region, runtime, near_key, got)) is not None:
             return replace(loaded, value=copy.value)
-    return loaded
+    if not region.copy:
+        return loaded
+    try:  # It was too large, or its key's host did not answer.
+        value = region.codec.decode(region.codec.encode(loaded.value))
+    except (SerializationError, LimitExceeded):
+        return None
+    return replace(loaded, value=value)
 
 
 def _newer_than(request: LoadRequest, got: ReadResult) -> LoadRequest:
@@ -318,6 +336,7 @@ def _load_or_serve_stale(
             newer = yield _plan_refresh(region, runtime, request, cached, soft_timeout)
             if newer is not PENDING:
                 newer = copy_refreshed(region, runtime, request.near_key, newer)
+                newer = newer or (yield from load_unshared(region, request))
         else:
             # A call that hangs is a failure too, and there is a value to serve instead.
             request = replace(_newer_than(request, cached.got), may_cancel=True)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 import meshcache
-from meshcache.operations.loads.objects import contains_objects
+from meshcache.operations.sharing import contains_objects
 from meshcache.testing import isolated, time_travel
 
 
