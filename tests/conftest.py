@@ -23,8 +23,8 @@ from hypothesis import settings
 
 import meshcache
 from meshcache import logs
-from meshcache.lifecycle.default import STANDALONE
 from meshcache.lifecycle.local import LocalRunner
+from meshcache.lifecycle.testruns import STANDALONE
 from meshcache.logs import flush_logs
 from meshcache.threads import STACK_NAME
 from tests.selection import has_only_slow_tests, mark_release_tests

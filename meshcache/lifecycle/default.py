@@ -29,6 +29,7 @@ from meshcache.config.timers import (
 )
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
+from meshcache.lifecycle import testruns
 from meshcache.lifecycle.attached import Attached
 from meshcache.lifecycle.lifecycle import Lifecycle, stop_before_sigterm
 from meshcache.lifecycle.servers.uvicorn import stop_with_uvicorn
@@ -79,7 +80,8 @@ class _Default:
             watch_server(_start_when_serving, is_forked=True)
 
     def create(self, settings: Keywords) -> Lifecycle:
-        self.overrides = STANDALONE if is_django_test_run() else {}
+        testruns.notice_run(stop)
+        self.overrides = testruns.find_overrides()
         self.was_created = True
         return self.make(**(settings | self.overrides))
 
@@ -126,6 +128,8 @@ def start(**settings: Unpack[Keywords]) -> Lifecycle:
 
 def start_with_worker() -> None:
     """Have the default node start once this process, or each of its workers, serves."""
+    if not _default.was_created:
+        testruns.notice_run(stop)
     if not _default.has_caches and is_preloading():
         derive_keys()
     if not _default.has_caches and "meshcache.preload" in sys.modules:
@@ -232,9 +236,13 @@ def node() -> Lifecycle:
     return _default.ensure({}) if found is None else found
 
 
-def is_default(candidate: Lifecycle) -> bool:
-    """Return whether *candidate* is the default node, without creating that."""
-    return candidate is _default.node
+def reset_after_test(
+    used: Lifecycle, cache: Attached, reset: Callable[[], None]
+) -> None:
+    """Call *reset* when the current test ends, if *used* is its run's own node."""
+    is_private = _default.overrides and not _default.is_overridden
+    if (run := testruns.Run.current) and is_private and used is _default.node:
+        run.resets[cache] = reset
 
 
 def find_config() -> Config | None:
@@ -325,40 +333,3 @@ def _check_same(config: Config, settings: dict[str, Any]) -> None:
                 f"{name}={want!r}: the default node already has {have!r}; call start() "
                 "once, before the first use of a cache, or create a separate Node"
             )
-
-
-# --- Settings that keep a test run away from the cluster of a running application ---
-
-STANDALONE: Final[Keywords] = {
-    "bind": "127.0.0.1:0",
-    "advertise": None,
-    "data_port": 0,
-    "seeds": (),
-    "directory": False,
-    "host_lane": False,
-    "observer": False,
-    "redis": None,
-    "memcached": None,
-}
-"""A node with these settings has a private store, no peers and no well-known port."""
-
-
-def is_django_test_run() -> bool:
-    """Return whether this process runs Django tests and has not opted out of isolation.
-
-    The command line is checked too, because settings and `AppConfig.ready` may start
-    the node before Django sets up the test environment.
-    """
-    settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None:
-        return False
-    if settings.configured and not getattr(settings, "MESHCACHE_ISOLATE_TESTS", True):
-        return False
-    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    program = sys.argv[0].replace("\\", "/") if sys.argv else ""
-    is_command = program.endswith(("manage.py", "django-admin", "django/__main__.py"))
-    return (
-        (is_command and sys.argv[1:2] in (["test"], ["testserver"]))
-        or hasattr(state, "saved_data")
-        or "pytest_django.plugin" in sys.modules
-    )

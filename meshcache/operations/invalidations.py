@@ -15,7 +15,7 @@ from meshcache.operations.outages import await_cluster
 from meshcache.operations.region import Region
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.shielding import await_detached, shield
-from meshcache.operations.steps import Steps
+from meshcache.operations.steps import Steps, run
 from meshcache.operations.timing import Subject
 from meshcache.operations.writes import check_disabled, delete_many, report_stopped
 from meshcache.patterns import compile_glob, find_literal_prefix
@@ -185,3 +185,10 @@ def _broadcast_error(what: str, missed: list[Unreached]) -> PeerUnavailable:
         f"{what} has not reached {', '.join(names)}, which may still serve old values. "
         "This host keeps retrying while it runs; calling again is safe"
     )
+
+
+def clear_results(region: Region, runtime: Runtime) -> None:
+    """Clear a region after a test, and unbind it so that its next use is noticed."""
+    if not runtime.closed:
+        run(runtime, clear(region, runtime))
+    region.rebind(None)

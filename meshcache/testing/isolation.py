@@ -19,8 +19,9 @@ from weakref import WeakSet
 
 from meshcache.clock import monotonic
 from meshcache.config import Keywords
-from meshcache.lifecycle.default import STANDALONE, override
+from meshcache.lifecycle.default import override
 from meshcache.lifecycle.local import LocalRunner
+from meshcache.lifecycle.testruns import STANDALONE
 from meshcache.nodes import Attached, Node
 from meshcache.threads import STACK_NAME
 

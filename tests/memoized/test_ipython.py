@@ -118,6 +118,48 @@ def test_a_replaced_global_gives_new_results(run_cells):
     )
 
 
+WITHIN_A_CELL = """
+import dataclasses, shop
+RATE, OPTIONS, calls = 1, {"tax": 1}, 0
+def helper(n): return n
+def price(n):
+    global calls
+    calls += 1
+    return helper(n) * RATE + OPTIONS["tax"] + shop.rate()
+one = meshcache.memoize(price)
+@meshcache.memoize
+async def outer(n): return one(n)
+@meshcache.memoize_many
+def many(keys): return {n: price(n) for n in keys}
+@meshcache.memoize
+def evaluate(model): return model.score()
+"""
+CHECK = """
+assert one.peek(1) is meshcache.MISSING
+assert [price(1)] * 3 == [one(1), await outer(1), many([1])[1]]
+before = calls
+for unrelated in range(3):
+    one(1), await outer(1), many([1])
+assert calls == before
+"""
+MODEL = """
+def weight(): return {0}
+@dataclasses.dataclass
+class Model:
+    def score(self): return weight()
+assert {0} == evaluate(Model())
+"""
+
+
+def test_a_change_counts_at_once_within_a_cell(run_cells):
+    changes = "RATE = 2", "def helper(n): return 7", "OPTIONS['tax'] = 5"
+    changes += ("shop.rate = lambda: 0", "")
+
+    run_cells(
+        WITHIN_A_CELL, CHECK + CHECK.join(changes), "".join(map(MODEL.format, "123"))
+    )
+
+
 @pytest.mark.parametrize("mode", ["2", "3"])
 def test_autoreload_gives_new_results(run_cells, mode):
     def expect(*results):

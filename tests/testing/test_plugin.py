@@ -111,7 +111,7 @@ def test_what_a_failed_test_stored_is_gone(suite):
     result.assert_outcomes(passed=1, failed=1)
 
 
-def test_without_being_asked_it_does_nothing(suite):
+def test_without_being_asked_it_does_not_replace_the_default_node(suite):
     result = suite(
         """
         from meshcache.lifecycle.default import _default
@@ -125,50 +125,3 @@ def test_without_being_asked_it_does_nothing(suite):
     )
 
     result.assert_outcomes(passed=1)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize(
-    ("is_running", "options", "warnings"),
-    [
-        (True, "", 1),
-        (True, "-k stops", 1),
-        (True, "-o meshcache_isolate=false", 0),
-        pytest.param(True, "-n 2", 1, marks=pytest.mark.release),
-        pytest.param(False, "-n 2 --dist each", 0, marks=pytest.mark.release),
-        (False, "", 0),
-    ],
-)
-def test_joining_another_programs_cluster_is_reported_once(
-    pytester, monkeypatch, node, *, is_running, options, warnings
-):
-    monkeypatch.setenv("MESHCACHE_CLUSTER", node.config.cluster)
-    monkeypatch.setenv("MESHCACHE_RUNTIME_DIR", str(node.config.runtime_dir))
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    if not is_running:
-        node.stop()
-    pytester.makepyfile(
-        f"""
-        import meshcache, os, time
-
-        def test_that_stops_its_node():
-            meshcache.Cache("c").set("k", "mocked")
-            meshcache.stop()
-
-        def test_that_leaves_it():
-            meshcache.Cache("c").set("k", "mocked")
-            # Workers that each run this test stay until both have a node.
-            os.makedirs(f"started/{{os.getpid()}}")
-            for _ in range(3000):
-                if len(os.listdir("started")) > {int("each" in options)}:
-                    break
-                time.sleep(0.01)
-        """
-    )
-
-    plugins = "-p", "meshcache.testing.plugin", "-p", "xdist.plugin"
-    result = pytester.runpytest_subprocess(*plugins, *options.split())
-
-    assert 0 == result.ret
-    assert warnings == result.stdout.str().count("Set meshcache_isolate = true")

@@ -22,7 +22,7 @@ from functools import cache, cached_property, partial
 from itertools import islice
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MappingProxyType, ModuleType
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache.codec.definitions import is_written, read_definition
 from meshcache.codec.types import NATIVE_TYPES
@@ -64,6 +64,8 @@ _MODULE_ATTRIBUTES: Final = {"__name__", "__file__", "__annotations__"}
 """Globals that differ between a script and the same file when it is imported."""
 _SEQUENCES: Final = tuple, list, set, frozenset
 
+Read: TypeAlias = tuple[Callable[[], object], object]
+
 
 @dataclass
 class Dependencies:
@@ -78,6 +80,9 @@ class Dependencies:
         folders: those of the functions that were visited.
         readers: the functions that open files.
         objects: the untracked objects that are only read, by module and name.
+        reads: the variables, attributes and items that the code names and does not
+            assign, each as a function that reads it again, with its value.
+        homes: the globals whose classes all count.
     """
 
     parts: list[tuple[str, str]] = field(default_factory=list)
@@ -88,6 +93,8 @@ class Dependencies:
     folders: dict[str, None] = field(default_factory=dict)
     readers: dict[str, None] = field(default_factory=dict)
     objects: dict[tuple[str, str], object] = field(default_factory=dict)
+    reads: list[Read] = field(default_factory=list)
+    homes: list[Namespace] = field(default_factory=list)
 
 
 class _Scope(NamedTuple):
@@ -137,6 +144,7 @@ class Walk:
         self._code_queue: deque[Callable[[], object]] = deque()
         self._data_queue: deque[Callable[[], object]] = deque()
         self._assigned: set[tuple[int, Step]] = set()
+        self._reads: dict[tuple[int, Step], Read] = {}
         self._mutated: set[int] = set()
         self._numbers: dict[int, tuple[int, object]] = {}
         self._seen: set[object] = set()
@@ -160,6 +168,9 @@ class Walk:
                 own = (cls for cls in classes if self._find_module(cls) is namespace)
                 self._add_callables("a class", own)
                 self._drain()
+                self._found.homes.append(namespace)
+        reads = self._reads.items()
+        self._found.reads = [read for at, read in reads if at not in self._assigned]
         return self._found
 
     def _is_project(self, namespace: Namespace) -> bool:
@@ -315,7 +326,7 @@ class Walk:
             with suppress(ValueError):  # The variable has no value yet.
                 value = scope.cells[name].cell_contents
         else:
-            value = inspection.read_global(scope.namespace, name)
+            value = self._read(place, inspection.read_global, scope.namespace)
         while steps and place not in self._assigned and id(value) not in self._mutated:
             step = steps[0]
             if has_type(value, ModuleType) and isinstance(step, str):
@@ -323,7 +334,7 @@ class Walk:
                 place = id(namespace), step
                 if step not in _LIBRARY_INPUTS and not self._is_project(namespace):
                     break
-                found = inspection.read_global(namespace, step)
+                found = self._read(place, inspection.read_global, namespace)
                 origin = step, namespace
             else:
                 place, found = (id(value), step), self._read_step(value, step)
@@ -333,9 +344,18 @@ class Walk:
             value, steps = found, steps[1:]
         return _Target(label, value, place, steps, origin)
 
+    def _read(
+        self, place: tuple[int, Step], read: Callable[[Any, Any], Any], holder: object
+    ) -> Any:
+        """Return the value at a *place* in *holder*, and note how to read it again."""
+        step = place[1]
+        again = partial(read, holder, step.literal if isinstance(step, Item) else step)
+        self._reads[place] = again, (value := again())
+        return value
+
     def _read_step(self, value: Any, step: Step) -> Any:
         if isinstance(step, Item):
-            return inspection.read_item(value, step.literal)
+            return self._read((id(value), step), inspection.read_item, value)
         cls = value if has_type(value, type) else type(value)
         # The attributes of other library objects are their internal state.
         is_readable = (
@@ -344,7 +364,7 @@ class Walk:
             or inspection.read_fields(value) is not None
         )
         if is_readable and not inspection.has_base(cls, "_local"):
-            return inspection.read_attribute(value, step)
+            return self._read((id(value), step), inspection.read_attribute, value)
         return UNKNOWN
 
     def _add_reference(

@@ -30,7 +30,11 @@ from meshcache.memoized.identity.installed import (
     describe_installation,
     describe_libraries,
 )
-from meshcache.memoized.identity.notebook import find_shell, list_notebook_parts
+from meshcache.memoized.identity.notebook import (
+    find_shell,
+    list_notebook_parts,
+    watch_dependencies,
+)
 from meshcache.memoized.identity.programs import (
     digest_executable,
     find_code_file,
@@ -116,12 +120,14 @@ class FunctionIdentity:
 
     Attributes:
         fingerprints: those computed so far, by whether the call has objects.
+        watches: in IPython, a function for each that tells whether it is outdated.
     """
 
     def __init__(
         self, function: Callable[..., Any], settings: Settings, cache: Region
     ) -> None:
         self.fingerprints: dict[bool, Fingerprint] = {}
+        self.watches: dict[bool, Callable[[], bool]] = {}
         self._function = function
         self._settings = settings
         self._cache = cache
@@ -135,7 +141,7 @@ class FunctionIdentity:
         """Carry the fingerprints along, since the receiver may not have the files."""
         self.get(has_objects=False)
         self.get(has_objects=True)
-        return vars(self)
+        return vars(self) | {"watches": {}}
 
     def get(self, *, has_objects: bool) -> Fingerprint:
         """Return a fingerprint, computing it if necessary."""
@@ -145,7 +151,7 @@ class FunctionIdentity:
 
     def expire(self) -> None:
         """Have the next call check whether what counts has changed."""
-        self.fingerprints = {}
+        self.fingerprints, self.watches = {}, {}
 
     def get_near_scope(self) -> int:
         """Return a number that changes when a class of its module is defined again.
@@ -225,6 +231,7 @@ class FunctionIdentity:
             found = self._find_dependencies(has_objects=has_objects)
             if in_shell:
                 self._warn_if_outdated()
+                self.watches = self.watches | {has_objects: watch_dependencies(found)}
                 found.parts += list_notebook_parts(found, self._definition)
                 walked[:] = found.parts
                 earlier = self._earlier.get(has_objects)

@@ -12,12 +12,35 @@ from weakref import ref
 from meshcache.memoized.identity.dependencies import Dependencies
 from meshcache.memoized.identity.imports import import_times
 from meshcache.memoized.identity.inspection import has_base
-from meshcache.memoized.identity.project import is_library_file, list_loaded_modules
+from meshcache.memoized.identity.project import (
+    Namespace,
+    is_library_file,
+    list_loaded_modules,
+)
 
 _ARRAYS: Final = "DataFrame", "Series", "ndarray"
 
 _objects: Final[dict[tuple[str, str], tuple[Callable[[], object], str]]] = {}
 """For each module and name, the object last seen there, and its token."""
+
+
+def watch_dependencies(found: Dependencies) -> Callable[[], bool]:
+    """Return a function that tells whether one of them has since been replaced."""
+    # A slot with a number, for example, gives a new object each time.
+    reads = [(read, value) for read, value in found.reads if read() is value]
+    homes = [(home, _list_classes(home)) for home in found.homes]
+
+    def has_changed() -> bool:
+        for read, value in reads:
+            if read() is not value:
+                return True
+        return any(_list_classes(home) != classes for home, classes in homes)
+
+    return has_changed
+
+
+def _list_classes(namespace: Namespace) -> list[type]:
+    return [value for value in [*namespace.values()] if issubclass(type(value), type)]
 
 
 def find_shell() -> Any:

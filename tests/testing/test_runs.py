@@ -1,0 +1,139 @@
+"""A mocked value stays in its test, whatever runs that."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SHOP = """
+import os
+import meshcache
+
+if settings := os.environ.get("SETTINGS_IN_CODE"):
+    meshcache.start(**eval(settings))
+notes = meshcache.Cache("notes")
+
+def fetch():
+    return "real"
+
+@meshcache.memoize(ttl=3600, identity="code")
+def rate():
+    return fetch()
+
+@meshcache.memoize_many(ttl=3600, identity="code")
+def rates(keys):
+    return dict.fromkeys(keys, fetch())
+"""
+TESTS = """
+import os, subprocess, sys, unittest
+from unittest import mock
+import shop
+
+class Rates(unittest.TestCase):
+    def check(self, answer):
+        with mock.patch("shop.fetch", return_value=answer):
+            shop.rate(), shop.rates([1])
+        self.assertEqual((answer, {1: answer}), (shop.rate(), shop.rates([1])))
+        shop.notes.set("note", answer)
+
+    def test_1(self):
+        self.check("first")
+
+    def test_2(self):
+        self.check("second")
+
+    def test_3(self):
+        shop.notes.set("for the child", 1)
+        code = "import shop; assert shop.notes.get('for the child')"
+        if not {"SETTINGS_IN_CODE", "DJANGO_SETTINGS_MODULE"} & os.environ.keys():
+            subprocess.run([sys.executable, "-c", code], check=True)
+        self.check("third")
+
+if __name__ == "__main__":
+    unittest.main()
+"""
+PYTEST = "-m pytest -p meshcache.testing.plugin -p no:cacheprovider"
+RUNNERS = {
+    "pytest": PYTEST,
+    "xdist": f"{PYTEST} -p xdist.plugin -n 2 --dist each",
+    "unittest": "-m unittest",
+    "script": "test_shop.py",
+    "django": "-m django test",
+}
+
+
+@pytest.fixture
+def run(tmp_path, node):
+    """Run Python in a project whose development server is *node*."""
+    folder, temporary = tmp_path / "project", tmp_path / "temporary"
+    folder.mkdir(), temporary.mkdir()
+    (folder / "shop.py").write_text(SHOP)
+    (folder / "test_shop.py").write_text(TESTS)
+    (folder / "settings.py").write_text("SECRET_KEY = 'a'")
+    environ = os.environ | {
+        "MESHCACHE_CLUSTER": node.config.cluster,
+        "MESHCACHE_RUNTIME_DIR": str(node.config.runtime_dir),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "TMPDIR": str(temporary),
+    }
+
+    def run_python(runner, *arguments, **variables):
+        if "django" in runner:
+            variables["DJANGO_SETTINGS_MODULE"] = "settings"
+        done = subprocess.run(
+            [sys.executable, *runner.split(), *arguments],
+            cwd=folder,
+            env=environ | variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert [] == [*temporary.glob("meshcache-tests-*")]
+        return done
+
+    return run_python
+
+
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_a_mocked_value_reaches_neither_another_test_nor_the_server(run, node, runner):
+    done = run(RUNNERS[runner])
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert "3 tests" in done.stderr or "passed" in done.stdout
+    assert node.cache("notes").get("note") is None
+
+
+@pytest.mark.parametrize("runner", ["pytest", "script"])
+def test_settings_in_code_do_not_lead_to_the_server(run, node, runner):
+    settings = {"runtime_dir": node.config.runtime_dir, "seeds": [node.me.address]}
+
+    done = run(RUNNERS[runner], SETTINGS_IN_CODE=repr(settings))
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert node.cache("notes").get("note") is None
+
+
+@pytest.mark.release_unless(runner=["pytest", "unittest"])
+@pytest.mark.parametrize("runner", ["pytest", "unittest", "django"])
+def test_one_variable_shares_the_cache(run, node, runner):
+    run(RUNNERS[runner], "-k", "test_1", MESHCACHE_ISOLATE_TESTS="no")
+
+    assert "first" == node.cache("notes").get("note")
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "import pytest, unittest, unittest.mock",
+        "import unittest; unittest.main('test_shop', 'Rates.test_1', ['a'], exit=0)",
+    ],
+)
+def test_a_program_that_is_no_run_of_tests_shares_the_cache(run, node, program):
+    run("-c", f"{program}; import shop; shop.notes.set('served', shop.rate())")
+
+    assert {"served": "real"} == node.cache("notes").get_many(["served", "note"])
