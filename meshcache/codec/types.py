@@ -70,8 +70,8 @@ SENTINEL_TYPES: Final = frozenset({Missing, Unset})
 
 _by_class: dict[type[Any], Converter] = {}
 _by_name: dict[str, Converter] = {BYTEA.name: BYTEA}
-_implicit: dict[type[Any], Converter] = {}
-"""Converters for the classes seen so far that need no registration."""
+_implicit: dict[type[Any], Converter | None] = {}
+"""Converters for the classes seen so far, or None if one needs a registration."""
 
 
 @overload
@@ -142,7 +142,9 @@ class ReturnTypes(Protocol):
 
 def find_converter(cls: type[Any]) -> Converter | None:
     """Return the converter for exactly this class; None if it is not supported."""
-    return _by_class.get(cls) or _implicit.get(cls) or _find_implicit(cls)
+    return _by_class.get(cls) or (
+        _implicit[cls] if cls in _implicit else _find_implicit(cls)
+    )
 
 
 def find_converter_by_name(name: str) -> Converter | None:
@@ -161,11 +163,9 @@ def find_converter_by_name(name: str) -> Converter | None:
 def _find_implicit(cls: type[Any]) -> Converter | None:
     """Find and cache the converter for a class that needs no registration."""
     converter = find_library_converter(cls) or find_driver_converter(cls)
-    if converter is None and is_resolvable(cls):
-        converter = make_implicit_converter(cls)
-    if converter is not None:
-        _implicit[cls] = converter
-    return converter
+    if converter is None and not is_resolvable(cls):
+        return None  # Its module may still be importing.
+    return _implicit.setdefault(cls, converter or make_implicit_converter(cls))
 
 
 def make_implicit_converter(cls: type[Any]) -> Converter | None:

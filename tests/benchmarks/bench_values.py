@@ -6,6 +6,9 @@ meshcache has default options, except that `near_ttl=0` makes every read decode,
 that `max_bytes` is 512 MiB so that the largest value fits. The other host is a second
 node in this process, reached by TLS over loopback. Both systems are charged for their
 client and their server, and have been written to until their memory is allocated.
+
+A second table has the hits of a memoized function with default options, for which each
+caller gets its own result, and with `copy=False`.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -60,6 +65,7 @@ def define(name: str, *bases: type) -> type:
 Order = meshcache.register(dataclass(define("Order")))
 AttrsOrder = meshcache.register(attrs.define(define("AttrsOrder")))
 Model = meshcache.register(define("Model", pydantic.BaseModel))
+Unregistered = define("Unregistered", pydantic.BaseModel)
 Row = NamedTuple("Row", list(FIELDS.items()))
 
 
@@ -117,6 +123,16 @@ def make_values(*, quick: bool) -> Iterator[tuple[str, object]]:
         yield "Arrow table, 100,000 rows", pa.table(make_columns(100_000))
 
 
+def make_results() -> Iterator[tuple[str, object]]:
+    models = make_orders(Unregistered)
+    yield "a number", 7
+    yield "a small dict", {"id": 7, "name": "Ada"}
+    yield "a dict of 1 KB", {f"field {n}": f"value {n} " * 4 for n in range(22)}
+    yield "one pydantic model", models[0]
+    yield "100 pydantic models", models
+    yield "10,000 dicts", [{"id": n, "name": f"user {n}"} for n in range(10_000)]
+
+
 def start_hosts(stack: ExitStack) -> list[meshcache.Node]:
     settings = {"cluster": uuid4().hex, "secret": secrets.token_hex(24), "linger": 0}
     settings |= {"bind": "127.0.0.1:0", "max_bytes": MAX_BYTES, "request_timeout": 30}
@@ -139,12 +155,11 @@ def find_key(owner: meshcache.Node) -> int:
 
 
 def measure(
-    calls: dict[str, Callable[[], object]], server: int, size: int, rounds: int
+    calls: dict[str, Callable[[], object]], server: int, repeat: int, rounds: int
 ):
     """Return the CPU seconds of one call of each function, in each round."""
     # Linux names the CPU clock of another process like this.
     clocks = time.CLOCK_PROCESS_CPUTIME_ID, ~server << 3 | 2
-    repeat = max(1, min(MAX_CALLS, BYTES_PER_ROUND * 4 // size))
     costs: dict[str, list[float]] = {name: [] for name in calls}
     for _ in range(rounds):
         for name, call in calls.items():
@@ -166,7 +181,8 @@ def compare(cache, keys: dict[str, int], redis, server: int, value, *, rounds: i
     for place, key in keys.items():
         calls[f"set {place}"] = lambda key=key: cache.set(key, value)
         calls[f"get {place}"] = lambda key=key: cache.get(key)
-    costs = measure(calls, server, len(dumps(value)), rounds)
+    repeat = max(1, min(MAX_CALLS, BYTES_PER_ROUND * 4 // len(dumps(value))))
+    costs = measure(calls, server, repeat, rounds)
     assert all(type(cache.get(key)) is type(value) for key in keys.values())
     return {
         name: median(
@@ -177,12 +193,33 @@ def compare(cache, keys: dict[str, int], redis, server: int, value, *, rounds: i
     }
 
 
+def compare_hits(cache, redis, server: int, value, *, rounds: int):
+    """Return the microseconds of a hit, and their ratio to Redis's."""
+
+    def load(key: int) -> list[Unregistered] | object:
+        return value
+
+    redis.set("value", stored := pickle.dumps(value, 5), ex=300)
+    calls = {"redis": lambda: pickle.loads(redis.get("value"))}
+    for name, options in {"default": {}, "shared": {"copy": False}}.items():
+        memoize = cache.memoize(name=uuid4().hex, identity="code", **options)
+        calls[name] = partial(memoize(load), 7)
+        assert all(calls[name]() == value for _ in range(5))
+    repeat = max(5, min(500, BYTES_PER_ROUND // len(stored)))
+    costs = measure(calls, server, repeat, rounds)
+    assert all(1 == calls[n].func.cache_info().misses for n in ("default", "shared"))
+    ratios = map(truediv, costs["default"], costs["redis"])
+    return {n: median(each) * 1e6 for n, each in costs.items()} | {
+        "ratio": median(ratios)
+    }
+
+
 def run(*, quick: bool, only: str) -> dict[str, Any]:
     with ExitStack() as stack:
         try:
             server, redis = stack.enter_context(redis_process(pinned=False))
         except Absent as error:
-            return {"values": {}, "skipped": {"redis-py": str(error)}}
+            return {"values": {}, "hits": {}, "skipped": {"redis-py": str(error)}}
         here, there = start_hosts(stack)
         cache = here.cache("values", near_ttl=0)
         keys = {"here": find_key(here), "elsewhere": find_key(there)}
@@ -199,7 +236,14 @@ def run(*, quick: bool, only: str) -> dict[str, Any]:
             if only in name
         }
         assert cache.region.counters.as_dict()["peer"]
-    return {"values": rows, "skipped": {}}
+        hits = {
+            name: compare_hits(
+                here.cache("hits"), redis, server, value, rounds=1 if quick else ROUNDS
+            )
+            for name, value in make_results()
+            if only in name
+        }
+    return {"values": rows, "hits": hits, "skipped": {}}
 
 
 def main() -> int:
@@ -216,6 +260,10 @@ def main() -> int:
     print("|---|--:|--:|--:|--:|")
     for name, row in result["values"].items():
         print(f"| {name} |", *(f"{ratio:.2f} |" for ratio in row.values()))
+    print("\n| result | Redis, µs | a hit, µs | with `copy=False` | hit / Redis |")
+    print("|---|--:|--:|--:|--:|")
+    for name, row in result["hits"].items():
+        print(f"| {name} |", *(f"{figure:.3g} |" for figure in row.values()))
     for name, why in result["skipped"].items():
         print(f"without {name}: {why}")
     return 0
