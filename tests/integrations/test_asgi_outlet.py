@@ -28,7 +28,7 @@ from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.middleware.sessions import SessionMiddleware
-from starlette.routing import Route
+from starlette.routing import Match, Route
 
 from meshcache.integrations.asgi import ResponseCache, cached
 from meshcache.integrations.responses.pages import PageStore
@@ -344,6 +344,7 @@ def test_a_repeated_header_differs_from_its_joined_values(runner):
         ("GET", "/files/7", False),
         ("POST", "/tea/green/order", False),
         ("GET", "/health", False),
+        ("GET", "/files/static/a", False),
     ],
 )
 def test_only_the_url_of_a_cached_route_asks_the_cluster(
@@ -366,11 +367,25 @@ def test_only_the_url_of_a_cached_route_asks_the_cluster(
     router.put("/{name}")(lambda: 1)
     router.post("/{name}/order")(lambda: 1)
     app.include_router(router, prefix="/tea")
+    app.mount("/files/static", Response("file"))
     app.get("/files/{name:path}")(cached(60)(lambda: 1))
     app.mount("/shop", make_app())
 
     assert 200 == ask(app, root_path + path, method, root_path).status_code
     assert asks == bool(calls)
+
+
+def test_a_route_that_matches_by_a_header_hides_no_other(ask):
+    class Versioned(Route):
+        def matches(self, scope):
+            is_old = (b"version", b"1") in scope["headers"]
+            return super().matches(scope) if is_old else (Match.NONE, {})
+
+    app = make_app(Middleware(ResponseCache))
+    app.routes.insert(0, Versioned("/", lambda _: Response("old")))
+
+    assert [False, True] == [is_hit(ask(app)) for _ in range(2)]
+    assert "old" == ask(app, version="1").text
 
 
 def test_a_route_that_is_added_later_is_cached(ask):

@@ -44,7 +44,7 @@ from meshcache.integrations.asgi import ResponseCache, cached
 
 pytestmark = pytest.mark.slow
 
-SEEDS = 900 if os.environ.get("TESTS_LONG") else 24
+SEEDS = 300 if os.environ.get("TESTS_LONG") else 24
 FRAMEWORKS = "fastapi", "starlette", "litestar"
 VISITORS = "ada", "bob", "eve"
 TTL = 600

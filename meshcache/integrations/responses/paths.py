@@ -22,6 +22,7 @@ from meshcache.integrations.responses.rules import App, Scope
 _PARAMETER: Final = re.compile(r"\{[^}:]*:?([^}]*)\}")
 _EXACT: Final = {"": "[^/]+", "str": "[^/]+", "int": "[0-9]+"}
 """What Starlette's parameters match, by their type."""
+_ROUTING_MODULES: Final = frozenset({"starlette.routing", "fastapi.routing"})
 _WITHIN_SEGMENT: Final = frozenset({*_EXACT, "float", "uuid"})
 
 
@@ -62,10 +63,11 @@ class Paths:
         """Build a pattern of the cached routes, and one with those that hide them."""
         routes = list(_list_routes(router, "", ()))
         cached = [_to_pattern(path) for path, is_cached in routes if is_cached]
+        starts = {_find_start(path) for path, is_cached in routes if is_cached}
         ordered = [
             f"{_to_pattern(path)}()" if is_cached else _to_exact_pattern(path)
             for path, is_cached in routes
-            if is_cached or _may_hide(path, cached)
+            if is_cached or _may_hide(_find_start(path), starts)
         ]
         self._cached = re.compile("|".join(cached) or "(?!)", re.DOTALL).fullmatch
         self._ordered = re.compile("|".join(ordered), re.DOTALL).fullmatch
@@ -100,16 +102,24 @@ def _list_routes(
         routes = sorted(routes, key=lambda route: "{" in route.path)
     for route in routes:
         path = prefix + (getattr(route, "path", None) or "")
+        methods = getattr(route, "methods", None) or ()
         if not (endpoints := _list_endpoints(route)):
             handler = getattr(getattr(route, "route_handler", None), "fn", None)
             below = _list_routes(getattr(route, "app", handler), path, (*outer, router))
-            is_for_one_host = hasattr(route, "host")
-            yield from (each for each in below if each[1] or not is_for_one_host)
-        elif "GET" in (methods := getattr(route, "methods", None) or ()) or not methods:
-            if any(map(is_cached_endpoint, endpoints)):
-                yield path, True
-            elif methods and not (is_litestar and "{" in path):
-                yield path, False
+            is_mount = hasattr(route, "path_regex") and _matches_by_path(route)
+            yield from (each for each in below if each[1] or is_mount)
+            yield from [(path + "/{rest:path}", False)] * is_mount
+        elif any(map(is_cached_endpoint, endpoints)):
+            yield from [(path, True)] * ("GET" in methods or not methods)
+        elif "GET" in methods:
+            hides = "{" not in path if is_litestar else _matches_by_path(route)
+            yield from [(path, False)] * hides
+
+
+def _matches_by_path(route: Any) -> bool:
+    """Whether a route is matched by its framework's code, which reads no header."""
+    matches = getattr(getattr(route, "original_route", route), "matches", None)
+    return getattr(matches, "__module__", "") in _ROUTING_MODULES
 
 
 def _list_endpoints(route: Any) -> list[object]:
@@ -139,8 +149,10 @@ def _to_exact_pattern(template: str) -> str:
     return "".join(parts)
 
 
-def _may_hide(template: str, patterns: list[str]) -> bool:
-    """Whether a template and one of the patterns can begin with the same text."""
-    own = re.escape(template.partition("{")[0])
-    starts = (re.split(r"\[\^|\.\*|/\?$", each)[0] for each in patterns)
-    return any(own.startswith(start) or start.startswith(own) for start in starts)
+def _find_start(template: str) -> str:
+    return template.partition("{")[0].rstrip("/")
+
+
+def _may_hide(start: str, others: set[str]) -> bool:
+    """Whether a path can begin with *start* and with one of the *others*."""
+    return any(start.startswith(each) or each.startswith(start) for each in others)
