@@ -312,6 +312,30 @@ def test_only_the_declared_cookie_is_part_of_the_key(ask):
     assert [False, True, False] == [*map(is_hit, answers)]
 
 
+async def read_visitor_session(request: Request):
+    return request.session.get("language")
+
+
+async def read_client_session(request: Request):
+    return request.app.state.session
+
+
+@pytest.mark.parametrize(
+    ("read", "is_shared"), [(read_visitor_session, False), (read_client_session, True)]
+)
+def test_a_dependency_that_reads_the_session_makes_cookies_count(ask, read, is_shared):
+    sessions = Middleware(SessionMiddleware, secret_key="test")
+    app = FastAPI(middleware=[sessions, Middleware(ResponseCache)])
+    app.state.session = "an HTTP client"
+
+    @app.get("/")
+    @cached(60, key=lambda: "ada")
+    async def page(found: Annotated[object, Depends(read)]):
+        return found
+
+    assert [False, is_shared] == [is_hit(ask(app, cookie=f"a={n}")) for n in "12"]
+
+
 def test_a_repeated_header_differs_from_its_joined_values(runner):
     app = FastAPI(middleware=[Middleware(ResponseCache)])
 

@@ -40,16 +40,25 @@ def list_code_inputs(function: object) -> Iterator[bytes]:
     )
     if code is None:
         return
-    if not {"cookies", "session"}.isdisjoint(code.co_names):
+    if "cookies" in code.co_names:
         yield b"cookie"
     for text in code.co_consts:
         if isinstance(text, str | bytes):
             name = _encode(text).lower()
             if is_incidental(name) and not name.startswith((b"if-", b"cache-")):
                 yield name
-    ops = _list_instructions(code)
+    yield from _list_named_reads(_list_instructions(code))
+
+
+def _list_named_reads(ops: list[dis.Instruction]) -> Iterator[bytes]:
+    """Yield the inputs behind `request.session` and `headers["name"]`."""
     for index, op in enumerate(ops):
-        if op.opname != "LOAD_CONST" and op.argval == "headers":
+        if op.opname == "LOAD_ATTR" and op.argval == "session":
+            # `request.app.state.session` or `db.session` is not the visitor's.
+            before = ops[index - 1]
+            if before.opcode in _VARIABLE_OPCODES and before.argval != "self":
+                yield b"cookie"
+        elif op.opname != "LOAD_CONST" and op.argval == "headers":
             rest = ops[index + 1 : index + 5]
             if _NAMED_HEADER.match(" ".join(["headers", *_describe_steps(rest)])):
                 named = next(each for each in rest if each.opname == "LOAD_CONST")
