@@ -79,6 +79,10 @@ def test_every_page_with_files_or_dialogues_is_followed():
     "path", [*filter(assemble_program, DOCUMENTS)], ids=name_document
 )
 def test_the_examples_of_a_page_print_what_it_shows(path, tmp_path):
+    check_examples(path, tmp_path)
+
+
+def check_examples(path: Path, tmp_path: Path) -> None:
     program = assemble_program(path)
     check = CHECKS.get(path.name, "")
     (tmp_path / "examples.py").write_text(f"{program}\nimport meshcache\n{check}")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
+import json
 import zlib
 from functools import partial
 from itertools import islice
@@ -18,13 +18,6 @@ MAX_LINES: Final = 2_000_000
 MAX_LINE_LENGTH: Final = 65_536
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"
-_OTHER_FORMATS: Final = {
-    b"PK\x03\x04": "zip",
-    b"\x28\xb5\x2f\xfd": "zstd",
-    b"\xfd7zXZ": "xz",
-    b"BZh91AY": "bzip2",
-    _GZIP_MAGIC: "gzip twice",
-}
 _EXPECTED: Final = "a trace is text with one key per line"
 
 
@@ -48,12 +41,7 @@ def read_trace(path: Path) -> list[str]:
 
 
 def _read_keys(file: io.BufferedReader | gzip.GzipFile, path: Path) -> list[str]:
-    start = file.peek(8)
-    for magic, name in _OTHER_FORMATS.items():
-        if start.startswith(magic):
-            raise TraceError(f"{path} is compressed with {name}; unpack it first")
-    is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    encoding = "utf-16" if is_utf16 else "utf-8-sig"
+    encoding = json.detect_encoding(file.peek(4))
     keys = []
     # Escaping keeps keys in a legacy encoding distinct, which is all that matters.
     with io.TextIOWrapper(file, encoding, errors="backslashreplace") as text:

@@ -9,9 +9,9 @@ from typing import Any, Final, TypeAlias, final
 import click
 
 from meshcache.cli.output import escape
+from meshcache.config.system import IS_POSIX
 from meshcache.config.units import seconds
 from meshcache.errors import ConfigError, MeshCacheError
-from meshcache.host.locks import SUPPORTED
 from meshcache.lifecycle.runners import describe_extension
 
 Command: TypeAlias = Callable[..., None]
@@ -60,7 +60,7 @@ def main() -> None:
 
 def add_command(command: click.Command) -> None:
     """Add a subcommand. On Windows, one that needs other processes only says so."""
-    if not SUPPORTED and command.name != "metrics":
+    if not IS_POSIX and command.name != "metrics":
         command.callback = _ask_for_wsl
     main.add_command(command)
 

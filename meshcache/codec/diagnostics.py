@@ -16,7 +16,6 @@ from meshcache.codec.field_types import format_secret_registration
 from meshcache.codec.library import find_library_converter
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.types import NATIVE_TYPES, SENTINEL_TYPES, make_implicit_converter
-from meshcache.config.floors import explain_class_floor
 from meshcache.errors import SerializationError
 
 if TYPE_CHECKING:
@@ -39,8 +38,7 @@ class UnsupportedValue(Exception):
 
     def explain(self, root: object) -> str:
         """Return the error message, with the path from *root* to the object."""
-        remedy = explain_class_floor(type(self.culprit)) or self.remedy
-        return f"{_find_path(root, self.culprit)} {self.why}. {remedy}".rstrip()
+        return f"{_find_path(root, self.culprit)} {self.why}. {self.remedy}".rstrip()
 
 
 def format_class(cls: type[Any]) -> str:

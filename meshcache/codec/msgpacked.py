@@ -32,7 +32,6 @@ from meshcache.codec.packing import pack_value
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import unpack_zone
 from meshcache.codec.types import ReturnTypes
-from meshcache.config.floors import explain_class_floor
 from meshcache.errors import SerializationError
 from meshcache.wire.fields import check_lengths
 
@@ -120,7 +119,7 @@ class MsgpackCodec:
                 raise
             raise SerializationError(
                 f"The {format_class(type(value))} cannot be encoded: "
-                f"{format_error(error)} {explain_class_floor(type(value))}".rstrip()
+                f"{format_error(error)}"
             ) from error
 
 

@@ -10,7 +10,7 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Final
 
 from meshcache.config.notices import log_notice
 
@@ -42,11 +42,6 @@ def explain_floor(*modules: str) -> str:
             version = ".".join(map(str, found))
             return f"meshcache needs {package} {floor} or later, but this is {version}."
     return ""
-
-
-def explain_class_floor(cls: type[Any]) -> str:
-    """Do `explain_floor` for the libraries of a class and its bases."""
-    return explain_floor(*(str(b.__module__).partition(".")[0] for b in cls.__mro__))
 
 
 @contextmanager

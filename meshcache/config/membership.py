@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from meshcache.config.setting import count, seconds
+from meshcache.config.setting import DefaultTimeout, count, seconds
+from meshcache.config.timers import MIN_SUSPICION_SECONDS
 
 
 # Sections are base classes so that one flat `Config` has all the fields while each
@@ -26,7 +27,7 @@ class Membership:
         "answer. Each probe costs about two messages.",
     )
     probe_timeout: float = seconds(
-        0.5,
+        DefaultTimeout(0.5),
         0.005,
         60,
         "How long to wait for a direct probe before probing through other members.",
@@ -64,12 +65,11 @@ class Membership:
         "Fewer decide sooner; more are safer against one bad link.",
     )
     suspicion_unlinked: float = seconds(
-        3.5,
-        0.01,
+        MIN_SUSPICION_SECONDS,
+        MIN_SUSPICION_SECONDS,
         3600,
         "The minimum suspicion time after the connection to a member is lost.",
-        "A member can pause for about this long without being declared dead. "
-        "Less than the default counts as the default.",
+        "A member can pause for about this long without being declared dead.",
     )
     max_health: int = count(
         8,
@@ -108,21 +108,21 @@ class Membership:
         "With 3, an update reaches all members in a few rounds.",
     )
     gossip_to_dead: float = seconds(
-        30.0,
+        DefaultTimeout(30.0),
         0,
         86_400,
         "How long members declared dead still get gossip, so that they can refute it.",
         "Set it above the longest pause from which a process may recover.",
     )
     push_pull_interval: float = seconds(
-        30.0,
+        DefaultTimeout(30.0),
         0.1,
         3600,
         "Time between two comparisons of member lists with a random member.",
         "It repairs what gossip lost; longer is cheaper in large clusters.",
     )
     reconnect_interval: float = seconds(
-        30.0,
+        DefaultTimeout(30.0),
         0.1,
         3600,
         "The interval between attempts to reach a member declared dead.",

@@ -28,6 +28,12 @@ _CERTAIN_PLACEHOLDER: Final = re.compile(
 _LIKELY_PLACEHOLDER: Final = re.compile(r"\$\{.*\}|\$\(.*\)|\{\{.*\}\}|\$[A-Z_]{2}")
 
 
+class DefaultTimeout(float):
+    """The duration of a setting that the user has not set, which may give way."""
+
+    __slots__ = ()
+
+
 class Unit(NamedTuple):
     """A kind of value: its display name, and how it is read, measured and shown.
 

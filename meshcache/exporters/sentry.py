@@ -13,15 +13,13 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Final, final
 
+import sentry_sdk
+from sentry_sdk.traces import Span
+
 from meshcache.cache import Cache
-from meshcache.config.floors import check_floors
 from meshcache.model import MISSING
 from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.metrics.tracing import title, trace_with
-
-with check_floors("sentry_sdk"):
-    import sentry_sdk
-    from sentry_sdk.traces import Span
 
 __all__ = ["trace"]
 

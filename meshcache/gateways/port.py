@@ -16,14 +16,9 @@ from typing import Final, final
 from meshcache.clock import monotonic
 from meshcache.config.address import Address
 from meshcache.config.runtime_dir import ensure_private_path
+from meshcache.config.system import IS_POSIX, fcntl
 from meshcache.errors import ConfigError
 from meshcache.transport.binding import own_ports
-
-try:
-    import fcntl
-except ImportError:  # On Windows, each process needs its own port.
-    fcntl = None  # type: ignore[assignment]
-
 
 BACKLOG: Final = 1024
 
@@ -83,7 +78,7 @@ class Port:
         return bool(self._locks)
 
     def _try_lock(self) -> bool:
-        if self.locked or fcntl is None:
+        if self.locked or not IS_POSIX:
             return True
         errors = []
         for path in self._paths:

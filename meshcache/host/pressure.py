@@ -47,21 +47,25 @@ def manage_memory(handle: StoreHandle) -> None:
     lift_caps(handle)
     # An observer, which asks for no memory, leaves the warning to the application.
     if handle.path is None or store.wanted_bytes:
-        if limit:
-            _warn_of_limit(store, monotonic(), limit)
-        else:
+        if limit is None:
             warn_if_too_small(store, monotonic())
+        else:
+            _warn_of_limit(store, monotonic(), limit)
         warn_if_displaced(store, monotonic(), limit)
         warn_if_reserved_evicted(store, monotonic(), limit)
 
 
-def _find_limit(handle: StoreHandle) -> str:
-    """Return what keeps the store below `max_bytes`, if anything does."""
+def _find_limit(handle: StoreHandle) -> str | None:
+    """Return the name of what keeps the store below `max_bytes`, if anything does."""
     store, path = handle.store, handle.path
     if path is None:
-        return ""
+        return None
     is_short = any(map(has_cap, store.headers)) or is_reduced(path, store)
-    return describe_limit(path) if is_short else ""
+    return describe_limit(path) if is_short else None
+
+
+def _describe_max_bytes(store: Store) -> str:
+    return f"max_bytes (now {show_size(store.shared.max_bytes)})"
 
 
 def _warn_of_limit(store: Store, now: float, limit: str) -> None:
@@ -76,7 +80,7 @@ def _warn_of_limit(store: Store, now: float, limit: str) -> None:
         )
 
 
-def warn_if_displaced(store: Store, now: float, limit: str = "") -> None:
+def warn_if_displaced(store: Store, now: float, limit: str | None = None) -> None:
     """Warn, once for the host, when a handover has ended that did not fit."""
     if count := take_displaced(store, now):
         _log.warning(
@@ -84,7 +88,7 @@ def warn_if_displaced(store: Store, now: float, limit: str = "") -> None:
             "evicted %d, the least read first. If they are still needed, raise "
             "%s, or keep more hosts.",
             count,
-            limit or f"max_bytes (now {show_size(store.shared.max_bytes)})",
+            limit or _describe_max_bytes(store),
         )
 
 
@@ -115,7 +119,9 @@ def warn_if_too_small(store: Store, now: float) -> None:
     )
 
 
-def warn_if_reserved_evicted(store: Store, now: float, limit: str = "") -> None:
+def warn_if_reserved_evicted(
+    store: Store, now: float, limit: str | None = None
+) -> None:
     """Warn, at most once an hour for the host, if reserved entries were evicted."""
     state, second = store.shared.words[SharedHeader.RESERVED_LOSS :], int(max(now, 0))
     evicted = sum(h[Words.COUNTERS + Counted.RESERVED] for h in store.headers)
@@ -126,20 +132,26 @@ def warn_if_reserved_evicted(store: Store, now: float, limit: str = "") -> None:
     state[_NEXT_REPORT] = second + WINDOW_SECONDS
     reserving, usage = store.shared.reservations[::3].tolist(), store.usage()
     names = (name for name in usage if hash_cache(name.encode()) in reserving)
-    advice = (
-        f"that cache's reserve=, and keep max_bytes (now "
-        f"{show_size(store.shared.max_bytes)}) at twice all reservations or more. If "
-        "its entries are under 250 bytes, raising max_bytes alone may be enough"
-    )
-    _log.warning(
-        "This host has evicted %d live entries of caches that reserve memory, most of "
-        "them from %r. Raise %s. This is logged at most once an hour.",
-        count,
-        max(names, key=lambda name: usage[name].evictions, default=""),
-        f"{limit}, and that cache's reserve= if it has outgrown that"
-        if limit
-        else advice,
-    )
+    worst = max(names, key=lambda name: usage[name].evictions, default="")
+    if limit is None:
+        _log.warning(
+            "This host has evicted %d live entries of caches that reserve memory, most "
+            "of them from %r. Raise that cache's reserve=, and keep %s at twice all "
+            "reservations or more. If its entries are under 250 bytes, raising "
+            "max_bytes alone may be enough. This is logged at most once an hour.",
+            count,
+            worst,
+            _describe_max_bytes(store),
+        )
+    else:
+        _log.warning(
+            "This host has evicted %d live entries of caches that reserve memory, most "
+            "of them from %r. Raise %s, and that cache's reserve= if it has outgrown "
+            "that. This is logged at most once an hour.",
+            count,
+            worst,
+            limit,
+        )
 
 
 def has_cap(header: memoryview[int]) -> bool:

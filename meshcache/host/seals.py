@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64
 
 from meshcache.clock import monotonic, read_wall_time
+from meshcache.config.system import fcntl
 from meshcache.store.layout import PAGE, SEGMENTS_MAX
 
 COHERENCE_FILE: Final = "coherence"
@@ -91,8 +92,6 @@ def _flush(path: Path) -> None:
     try:
         os.fsync(fd)
         if sys.platform == "darwin":  # Its fsync stops at the drive's cache.
-            import fcntl  # noqa: PLC0415
-
             fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     finally:
         os.close(fd)

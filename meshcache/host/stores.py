@@ -32,6 +32,7 @@ from typing import Final, NamedTuple, final
 from meshcache import native
 from meshcache.clock import NEVER, monotonic, read_wall_time, time_ns
 from meshcache.config.runtime_dir import ensure_private_path, is_secure
+from meshcache.config.system import IS_POSIX
 from meshcache.errors import ConfigError
 from meshcache.forks import call_after_fork
 from meshcache.host import discards
@@ -53,7 +54,6 @@ from meshcache.host.locks import (
     GATE,
     PROCESSES_AT,
     SHARED,
-    SUPPORTED,
     ByteLock,
     Locks,
 )
@@ -545,7 +545,7 @@ def _find_or_enter(path: Path, request: _Request, linger: float) -> StoreHandle:
 
 
 def _check_platform() -> None:
-    if not SUPPORTED:
+    if not IS_POSIX:
         raise StoreUnavailable("this system does not support fcntl record locks")
     if not native.can_share_memory():
         raise StoreUnavailable(
@@ -684,7 +684,7 @@ def remove_idle_stores(user: Path, *, now: float | None = None) -> list[Path]:
         now: wall time in seconds.
     """
     removed: list[Path] = []
-    if not SUPPORTED or not user.is_dir():
+    if not IS_POSIX or not user.is_dir():
         return removed
     discards.remove_old_notes(user, read_wall_time())
     for path in sorted(user.iterdir()):

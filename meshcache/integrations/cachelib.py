@@ -14,8 +14,9 @@ from math import ceil
 from typing import Any, Final, Unpack, final
 from urllib.parse import quote
 
+from cachelib import BaseCache
+
 from meshcache.cache import Cache, Options
-from meshcache.config.floors import check_floors
 from meshcache.integrations.backends import (
     create_cache,
     store,
@@ -31,9 +32,6 @@ from meshcache.integrations.framework_settings import log_unread
 from meshcache.integrations.keys import shorten_key
 from meshcache.integrations.redis_settings import drop_redis_options
 from meshcache.operations.ttl import MAX_TTL
-
-with check_floors("cachelib"):
-    from cachelib import BaseCache
 
 __all__ = ["MeshCache"]
 

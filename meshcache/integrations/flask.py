@@ -17,10 +17,10 @@ from typing import Any, Final, final
 
 import click
 import flask
+import flask_caching
 from cachelib import BaseCache
 from flask.cli import with_appcontext
 
-from meshcache.config.floors import check_floors
 from meshcache.errors import ConfigError
 from meshcache.integrations.cachelib import MeshCache
 from meshcache.integrations.keys import match_glob
@@ -33,9 +33,6 @@ from meshcache.integrations.migration.monitor import Monitor
 from meshcache.integrations.migration.shadow import Shadow, parse_sample
 from meshcache.integrations.migration.sides import MeshSide, RedisSide, Scope
 from meshcache.integrations.migration.stages import Refused, Stage, parse_stage
-
-with check_floors("flask_caching", "redis"):
-    import flask_caching
 
 __all__ = ["MigratingCache"]
 

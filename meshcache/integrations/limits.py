@@ -16,9 +16,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 from urllib.parse import urlsplit
 
+from limits import storage
+from limits.aio import storage as aio
+from limits.storage import SlidingWindowCounterSupport
+
 from meshcache.cache import Cache
 from meshcache.clock import ChosenDelay, application_time_ns, monotonic
-from meshcache.config.floors import check_floors
 from meshcache.errors import MeshCacheError, PeerUnavailable
 from meshcache.integrations.keys import prepare_delete, shorten_key
 from meshcache.logs import Logger
@@ -30,11 +33,6 @@ from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Status, Verb
-
-with check_floors("limits"):
-    from limits import storage
-    from limits.aio import storage as aio
-    from limits.storage import SlidingWindowCounterSupport
 
 __all__ = ["AsyncMeshStorage", "MeshStorage"]
 

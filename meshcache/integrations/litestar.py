@@ -9,14 +9,12 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, final
 
+from litestar.stores.base import NamespacedStore
+
 from meshcache.cache import Cache
 from meshcache.codec.keys import LONG_HEADER_BYTES, encode_key
-from meshcache.config.floors import check_floors
 from meshcache.integrations.backends import astore, suppress_write_errors
 from meshcache.integrations.keys import shorten_key
-
-with check_floors("litestar"):
-    from litestar.stores.base import NamespacedStore
 
 __all__ = ["MeshCache"]
 

@@ -19,7 +19,7 @@ from typing import Any, Final, Unpack, final
 
 from meshcache.config import Config, Keywords
 from meshcache.config.config import disabled, preset_values
-from meshcache.config.environment import PREFIX, ignore_notes, read_variable
+from meshcache.config.environment import PREFIX, read_variable
 from meshcache.config.setting import Setting
 from meshcache.config.timers import (
     LONE_START_DELAY,
@@ -155,7 +155,7 @@ def derive_keys() -> None:
     """
     environ = {name: os.environ.get(name, "") for name in _KEY_VARIABLES}
     # Each worker reports these itself.
-    with ignore_notes(), suppress(ConfigError, OSError, UnicodeError):
+    with suppress(ConfigError, OSError, UnicodeError):
         path = read_variable(environ, "secret_file")
         if path and not Path(path).is_file():  # A pipe can be read only once.
             return

@@ -106,11 +106,6 @@ class Gateways:
             gateway.abandon_after_fork()
         self._open = []
 
-    def address_of(self, setting: str) -> Address | None:
-        """Return a gateway's address, if this process is serving it."""
-        found = (each.address for each in self._open if each.setting == setting)
-        return next(found, None)
-
     def stats(self) -> dict[str, int]:
         """Return the summed counters of all gateways."""
         total = ClientCounters().as_dict()

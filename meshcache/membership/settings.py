@@ -70,11 +70,6 @@ class Settings(Membership):
         return max(shortest, MIN_SUSPICION_SECONDS), max(longest, MIN_SUSPICION_SECONDS)
 
     @property
-    def unlinked_timeout(self) -> float:
-        """The minimum suspicion timeout of a member whose connection is lost."""
-        return max(self.suspicion_unlinked, MIN_SUSPICION_SECONDS)
-
-    @property
     def refutation_time(self) -> float:
         """Seconds in which a member can refute an unexpected report of its death."""
         return max(self.probe_interval, MIN_REFUTATION_SECONDS)

@@ -273,7 +273,7 @@ class View:
             core.now,
             *settings.suspicion_bounds(core.live_count),
             self._confirmations(),
-            settings.unlinked_timeout,
+            settings.suspicion_unlinked,
         )
         record = core.roster.get(node_id)
         suspicion.unlinked = record is not None and record.unlinked

@@ -12,15 +12,8 @@ import os
 import sys
 from typing import Final, final
 
+from meshcache.config.system import IS_POSIX, resource
 from meshcache.logs import Logger
-
-try:
-    import resource
-except ImportError:  # pragma: no cover - Windows, which has no such limit
-    LIMITED = False
-else:
-    LIMITED = True
-
 
 RESERVE_DIVISOR: Final = 4
 HARD_RESERVE_DIVISOR: Final = 8
@@ -54,7 +47,7 @@ class Descriptors:
 
     def are_scarce(self, divisor: int = RESERVE_DIVISOR) -> bool:
         """Return whether less than 1/*divisor* of the limit is free; warn once."""
-        if not LIMITED:
+        if not IS_POSIX:
             return False
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         try:

@@ -19,6 +19,7 @@ from weakref import WeakSet
 
 from meshcache.clock import monotonic
 from meshcache.config.address import parse
+from meshcache.config.system import fcntl, termios
 from meshcache.forks import delay_forks
 from meshcache.threads import wait_for_socket
 from meshcache.transport.binding import resolve_address
@@ -28,10 +29,6 @@ from meshcache.transport.channel import (
     report_handshake_failure,
 )
 from meshcache.transport.keys import Keyring
-
-with suppress(ImportError):  # Windows lacks them.
-    from fcntl import ioctl
-    from termios import TIOCOUTQ
 
 CONNECT_TIMEOUT: Final = 0.5
 """Seconds for the TCP connection, which the kernel accepts even for a busy process."""
@@ -97,7 +94,7 @@ class TcpSocket:
         """Whether the other end has yet to acknowledge some data. Only Linux tells."""
         if sys.platform == "linux":
             with suppress(OSError, ValueError):
-                return any(ioctl(self.fileno(), TIOCOUTQ, bytes(4)))
+                return any(fcntl.ioctl(self.fileno(), termios.TIOCOUTQ, bytes(4)))
         return False
 
     def set_first_wait(self, seconds: float) -> None:

@@ -94,6 +94,21 @@ def test_related_settings_are_checked_together(order):
         Config(**crossed)
 
 
+def test_a_default_gives_way_to_the_setting_that_limits_it():
+    quick = Config.load({"MESHCACHE_PROBE_INTERVAL": "300ms"}, forget_after="20s")
+    intervals = quick.gossip_to_dead, quick.push_pull_interval, quick.reconnect_interval
+
+    assert (0.15, (10, 10, 10)) == (quick.probe_timeout, intervals)
+    assert 0.5 == Config(probe_interval=0.6).probe_timeout
+    with pytest.raises(ConfigError, match="probe_timeout"):
+        Config(probe_interval=0.3, probe_timeout=0.5)
+
+
+def test_a_suspicion_that_is_too_short_to_be_obeyed_is_refused():
+    with pytest.raises(ConfigError, match=r"must be 3\.5s to"):
+        Config(suspicion_unlinked=1)
+
+
 @pytest.mark.parametrize("order", ORDERS, ids=lambda order: order.less)
 def test_equal_values_are_refused_only_by_a_strict_order(order):
     value = 2**28 if SETTINGS[order.less].unit.name == "bytes" else 40

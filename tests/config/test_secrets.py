@@ -72,24 +72,22 @@ def test_comment_in_a_variable_is_refused(variable, text):
 
 
 @pytest.mark.parametrize(
-    ("source", "secret", "warnings"),
+    ("source", "secret"),
     [
-        ("file", "hunter2#hunter2#hunter2#", 0),
-        ("file", "#hunter2-hunter2-hunter2", 1),
-        ("file", "hunter2-hunter2-hunter2 # production", 1),
-        ("variable", "hunter2#hunter2#hunter2#", 0),
-        ("variable", "hunter2-hunter2-hunter2 #production", 1),
+        ("file", "hunter2#hunter2#hunter2#"),
+        ("file", "#hunter2-hunter2-hunter2"),
+        ("file", "hunter2-hunter2-hunter2 # production"),
+        ("variable", "hunter2#hunter2#hunter2#"),
+        ("variable", "hunter2-hunter2-hunter2 #production"),
     ],
 )
-def test_secret_with_a_hash_sign_is_used_whole(file, caplog, source, secret, warnings):
+def test_secret_with_a_hash_sign_is_used_whole(file, source, secret):
     file.write_text(secret)
     given = {"SECRET_FILE": str(file)} if source == "file" else {"SECRET": secret}
 
     config = Config.load({f"MESHCACHE_{name}": text for name, text in given.items()})
 
     assert secret == config.secret
-    assert warnings == caplog.text.count("may start a comment")
-    assert "hunter2" not in caplog.text
 
 
 @pytest.mark.parametrize(

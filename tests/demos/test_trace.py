@@ -32,7 +32,7 @@ def test_keys_in_a_legacy_encoding_stay_distinct(tmp_path):
 UNUSABLE = {
     "has no keys": b" \r\n",
     "truncated or damaged": gzip.compress(TEXT.encode())[:-9],
-    "compressed with xz": lzma.compress(TEXT.encode(), preset=0),
+    "line 1 has binary data": lzma.compress(TEXT.encode(), preset=0),
     "line 2 has binary data": b"a\n\x01\0\0\0",
     "line 1 is too long": b"a," * 40_000,
 }

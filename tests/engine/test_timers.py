@@ -48,7 +48,7 @@ def draw_settings(draw):
 @given(draw_settings(), st.integers(1, RANGES["max_members"].high))
 @example(Settings(**LOWEST), 1)
 def test_the_inequalities_hold_for_all_settings(settings, members):
-    earliest = min(*settings.suspicion_bounds(members), settings.unlinked_timeout)
+    earliest = min(*settings.suspicion_bounds(members), settings.suspicion_unlinked)
 
     assert earliest > max(timers.TRUST_SECONDS, COPY_LEASE_SECONDS, CONTACT_SECONDS)
     assert earliest >= MIN_DETECTION_TIME
@@ -93,7 +93,7 @@ def test_the_verdict_on_a_busy_host_comes_within_the_allowance_for_a_death():
     ("hosts", "settings"),
     [
         (3, QUICK),
-        (4, QUICK | {"suspicion_unlinked": 0.01, "suspicion_beta": 1}),
+        (4, QUICK | {"suspicion_beta": 1}),
         pytest.param(
             3,
             QUICK | {"replicas": 1, "request_timeout": 0.05},

@@ -20,9 +20,14 @@ ANY_PORT = "127.0.0.1:0"
 
 def port_of(node: meshcache.Node, which: str = "redis") -> int:
     """Return the port that the system chose for a node's gateway."""
-    address = node._gateways.address_of(which)
-    assert address is not None
-    return address.port
+    (port,) = list_ports(node, which)
+    return port
+
+
+def list_ports(node: meshcache.Node, which: str = "redis") -> list[int]:
+    """Return the port of a node's gateway, if it is serving one."""
+    gateways = (each for each in node._gateways._open if each.setting == which)
+    return [each.address.port for each in gateways if each.address]
 
 
 class Wire:

@@ -21,6 +21,7 @@ from meshcache.gateways.port import open_listener
 from meshcache.gateways.redis.commands import COMMANDS
 from meshcache.testing import isolated
 from tests.conftest import find_free_port
+from tests.gateways.conftest import list_ports
 
 PASSWORD = "open-sesame"
 
@@ -199,7 +200,7 @@ def test_a_failing_takeover_is_logged_once(make_node, monkeypatch, caplog, until
     first, second = make_node(redis=port), make_node(redis=port)
     monkeypatch.setattr("meshcache.gateways.port.open_listener", open_after_failures)
     first.stop()
-    until(lambda: second._gateways.address_of("redis"))
+    until(lambda: list_ports(second))
 
     assert 1 == caplog.text.count("Cannot assign requested address")
 
@@ -239,4 +240,4 @@ def test_an_isolated_node_opens_no_gateway(monkeypatch):
     monkeypatch.setenv("MESHCACHE_REDIS", "127.0.0.1:0")
     with isolated() as node:
         node.start()
-        assert node._gateways.address_of("redis") is None
+        assert [] == list_ports(node)

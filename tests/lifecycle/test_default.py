@@ -272,30 +272,3 @@ def test_a_worker_inherits_its_masters_key_unless_the_secret_has_changed(cluster
     output = subprocess.check_output(command, env=os.environ | settings, text=True)
 
     assert ["True 0", "True 1"] == output.splitlines()
-
-
-WARNING_MASTER = """
-import logging, os, sys, meshcache.preload
-
-if not os.fork():
-    logging.basicConfig(stream=sys.stdout)
-    meshcache.Node()
-    sys.exit()
-os.wait()
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("variable", ["MESHCACHE_SECRET", "MESHCACHE_SECRET_FILE"])
-def test_a_master_leaves_a_warning_about_the_secret_to_its_workers(variable, tmp_path):
-    secret, path = f"{uuid4().hex} #new", tmp_path / "secret"
-    path.write_text(secret)
-    environ = os.environ | {variable: str(path) if "FILE" in variable else secret}
-    command = [sys.executable, "-c", WARNING_MASTER]
-
-    done = subprocess.run(
-        command, env=environ, text=True, capture_output=True, check=True
-    )
-
-    assert (1, "") == (done.stdout.count("may start a comment"), done.stderr)

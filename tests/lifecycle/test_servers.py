@@ -96,10 +96,10 @@ def test_an_old_check_does_not_use_up_a_short_graceful_timeout(
     for module in (gunicorn, notices):
         monkeypatch.setattr(module, "monotonic", lambda: now)
     now, worker.alive = 100, True
-    assert not notices.is_server_stopping()
+    assert not notices.poll_server()
 
     now, worker.alive = 100.9, False
-    assert notices.is_server_stopping()
+    assert notices.poll_server()
 
     now = 100.95
     assert deadline == pytest.approx(notices.read_notice().deadline, abs=0.01)

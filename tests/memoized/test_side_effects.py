@@ -15,7 +15,7 @@ from uuid import UUID
 import pytest
 
 from meshcache.codec import readings
-from meshcache.config.capacity import DefaultTimeout
+from meshcache.config.setting import DefaultTimeout
 from meshcache.memoized import suspensions
 from meshcache.testing import isolated, time_travel
 from tests.memoized import test_contents

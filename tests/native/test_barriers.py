@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from meshcache import Cache, Node, native
-from meshcache.host.locks import SUPPORTED
+from meshcache.config.system import IS_POSIX
 from meshcache.host.stores import StoreUnavailable, open_store
 
 compiled = pytest.mark.skipif(not native.built, reason="nothing was compiled")
@@ -90,7 +90,7 @@ def test_a_running_node_has_only_fenced_views_of_shared_memory(
         assert [] == find_plain_views((node, cache))
 
 
-@pytest.mark.skipif(not SUPPORTED, reason="no process shares a store here")
+@pytest.mark.skipif(not IS_POSIX, reason="no process shares a store here")
 def test_without_the_extension_no_store_is_shared(tmp_path, monkeypatch):
     monkeypatch.setattr(native, "built", False)
 

@@ -127,8 +127,9 @@ def _stop_before_os_exit(stop: _Hook) -> None:
     os._exit = stop_and_exit
 
 
-def is_server_stopping() -> bool:
-    """Return whether the server has got its signal, or the exit has begun."""
+def poll_server() -> bool:
+    """Run the heartbeat's check; return whether the server or the process stops."""
+    uvicorn.install_hook_if_imported()
     now = monotonic()
     is_stopping = gunicorn.is_stopping() or uvicorn.is_stopping() or rq.is_stopping()
     is_stopping = is_stopping or _Checked.is_exiting

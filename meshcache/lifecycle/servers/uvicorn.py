@@ -47,14 +47,20 @@ class _Hook:
 def stop_with_uvicorn(stop: Callable[[bool], None], *, is_clustered: bool) -> None:
     """Have uvicorn call *stop* before it raises SIGTERM, with whether that is fatal.
 
-    A script may import uvicorn later, which `is_stopping` notices at a heartbeat. One
-    that *is_clustered* would lose its entries in a stop before that, so it gets the
-    hook now if uvicorn is installed.
+    A script may import uvicorn later, which a heartbeat notices. One that
+    *is_clustered* would lose its entries in a stop before that, so it gets the hook
+    now if uvicorn is installed.
     """
     _Hook.stop = _Hook.stop or stop
-    if "uvicorn" in sys.modules or (
-        is_clustered and not is_in_server() and find_spec("uvicorn")
-    ):
+    install_hook_if_imported()
+    may_serve = is_clustered and not (_Hook.is_installed or is_in_server())
+    if may_serve and find_spec("uvicorn"):
+        _install_hook()
+
+
+def install_hook_if_imported() -> None:
+    """Install the hook of `stop_with_uvicorn`, if uvicorn has been imported."""
+    if "uvicorn" in sys.modules:
         _install_hook()
 
 
@@ -67,7 +73,5 @@ def _install_hook() -> None:
 @rely_on("uvicorn")
 def is_stopping() -> bool:
     """Return whether uvicorn has got a signal to stop."""
-    if "uvicorn" in sys.modules:
-        _install_hook()
     server = find_sigterm_receiver("uvicorn.server")
     return _Hook.is_running or bool(server and server._captured_signals)  # noqa: SLF001

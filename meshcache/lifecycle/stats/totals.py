@@ -17,9 +17,10 @@ from weakref import ref
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
+from meshcache.config.system import IS_POSIX
 from meshcache.forks import call_after_fork
 from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
-from meshcache.host.locks import SUPPORTED, ByteLock
+from meshcache.host.locks import ByteLock
 from meshcache.host.stores import StoreHandle
 from meshcache.interrupts import call_locked
 from meshcache.lifecycle.stats.sections import PROCESS_COUNTERS
@@ -165,7 +166,7 @@ def _take_increase(
 
 def find_counter_file(config: Config) -> CounterFile | None:
     """Return the file that a node with these settings would share, if it exists."""
-    if not SUPPORTED or not config.host_lane:
+    if not IS_POSIX or not config.host_lane:
         return None
     try:
         return CounterFile.open(Path(f"{store_path(config)}.{LAYOUT}"), create=False)
