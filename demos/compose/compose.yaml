@@ -9,7 +9,6 @@ x-app: &app
     MESHCACHE_CLUSTER: shop
     MESHCACHE_RUNTIME_DIR: /cache
     MESHCACHE_MAX_BYTES: ${CACHE_SIZE:-256MB}
-    MESHCACHE_LINGER: 1d
   volumes:
     - cache:/cache
     - data:/data

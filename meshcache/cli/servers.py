@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from secrets import token_urlsafe
 from threading import Event, Thread
 from typing import Any, Final
 
@@ -72,6 +73,10 @@ def _print_changes(running: Node, stop: Event) -> None:
     click.echo(
         f"node {describe_member(me)}, cluster {running.config.cluster!r}; Ctrl-C quits"
     )
+    if (running.config.redis or "").endswith(
+        ":0"
+    ) and not running.config.gateway_password:
+        click.echo(f"Redis clients connect to {running.redis_url}")
     known = {me.node_id: me.state} if me.weight else {}
     was = ""
     while not stop.is_set():
@@ -100,13 +105,13 @@ def _print_changes(running: Node, stop: Event) -> None:
     metavar="[HOST:]PORT",
     help="Address on which to serve the dashboard.",
 )
-@click.option("--insecure", is_flag=True, help="Allow access from other machines.")
+@click.option("--insecure", is_flag=True, help="Allow anyone, on other machines too.")
 @click.option("--names", is_flag=True, help="Show the hottest keys, not their hashes.")
 def dashboard(*, bind: str, insecure: bool, names: bool, **options: Any) -> None:
     """Serve a live web dashboard until Ctrl-C or SIGTERM.
 
-    It shows members, partitions, reads, loads and hot keys. It is read-only and has no
-    login.
+    It shows members, partitions, reads, loads and hot keys. It is read-only, and
+    answers only at the address that it prints.
     """
     from meshcache.dashboard.pages import Pages, Watch  # noqa: PLC0415 - slow
     from meshcache.dashboard.server import Server  # noqa: PLC0415
@@ -114,7 +119,8 @@ def dashboard(*, bind: str, insecure: bool, names: bool, **options: Any) -> None
     at = _parse_bind(bind, insecure=insecure)
     with open_observer(**options) as observer:
         watch = Watch(lambda: observer, hide_self=True)
-        with Server(at, Pages(watch, names=names, public=insecure)) as server:
+        pages = Pages(watch, names=names, public=insecure)
+        with Server(at, pages, "" if insecure else token_urlsafe(16)) as server:
             click.echo(
                 f"cluster {observer.config.cluster!r}: {server.url}  Ctrl-C quits"
             )
@@ -134,7 +140,7 @@ def _parse_bind(bind: str, *, insecure: bool) -> Address:
         raise click.BadParameter(str(error), param_hint="--bind") from error
     if not (at.loopback or insecure):
         raise click.UsageError(
-            f"--bind {bind}: the dashboard has no login, so it only serves this "
+            f"--bind {bind}: the dashboard has no TLS, so it only serves this "
             f"machine. Use ssh -L {at.port}:localhost:{at.port}, or add "
             "--insecure to allow anyone who can reach that address"
         )

@@ -16,6 +16,8 @@ _LOOPBACK: Final = "127.0.0.1"
 PRIVATE_ADDRESS: Final = f"{_LOOPBACK}:0"
 """The address of a gateway that only its own process knows."""
 
+_OWN_PASSWORD: Final[str | None] = os.urandom(16).hex()
+
 
 def _read_listener(value: object) -> str:
     text = str(value) if type(value) is int else address.normalize(units.text(value))
@@ -47,7 +49,7 @@ class Gateways(Transport):
 
     One process of a host listens on the port, and another takes over when it exits. If
     you give only a port, the gateway listens on 127.0.0.1. With port 0, each process
-    has a gateway of its own.
+    has a gateway of its own, with a random password unless you set one.
     """
 
     redis: str | None = setting(
@@ -100,18 +102,34 @@ def is_for_clients(cache: str) -> bool:
     return cache == "memcached" or cache.startswith("redis:")
 
 
+def get_redis_password(config: Gateways) -> str | None:
+    """Return the password of the Redis gateway.
+
+    Only `redis_url` leads to a free port, but every user of the machine can find it.
+    """
+    is_private = (config.redis or PRIVATE_ADDRESS).endswith(":0")
+    return config.gateway_password or (_OWN_PASSWORD if is_private else None)
+
+
 def format_redis_url(config: Gateways, listener: address.Address) -> str:
     """Return the URL by which a client on this host reaches the Redis gateway."""
     if listener.wildcard:
         listener = listener._replace(host="::1" if ":" in listener.host else _LOOPBACK)
     scheme = "redis" if config.gateway_cert is None else "rediss"
-    password = config.gateway_password
+    password = get_redis_password(config)
     login = "" if password is None else f":{quote(password, safe='')}@"
     return f"{scheme}://{login}{listener}"
 
 
 def check_gateways(config: Gateways, *, insecure: bool) -> None:
-    """Reject a publicly reachable gateway without a password, unless *insecure*."""
+    """Reject a key that would be ignored, and a public gateway without a password."""
+    if config.gateway_key and not config.gateway_cert:
+        raise make_error(
+            "gateway_key",
+            config.gateway_key,
+            "without a certificate the gateways would serve plain text; set "
+            "gateway_cert too, or remove the key",
+        )
     for name in ("redis", "memcached"):
         where: str | None = getattr(config, name)
         open_to_all = where and not address.parse(where, any_port=True).loopback

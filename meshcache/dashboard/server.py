@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from hmac import compare_digest
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import active_count
 from typing import Any, Final, final
@@ -25,6 +26,11 @@ class _Request(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Send the response."""
         path, _, query = self.path.partition("?")
+        prefix = self.server.prefix
+        if not compare_digest(path[: len(prefix)].encode(), prefix.encode()):
+            self.send_error(403, "Open the address that the command has printed")
+            return
+        path = path[len(prefix) :]
         headers = {name.lower(): value for name, value in self.headers.items()}
         pages, client = self.server.pages, self.client_address[0]
         answer = pages.answer(self.command, path, query, headers, client)
@@ -47,11 +53,15 @@ class _Request(BaseHTTPRequestHandler):
 class Server(ThreadingHTTPServer):
     """Binds its address when created. Call `serve_forever`, and later `shutdown`.
 
+    With a *token*, it answers only below that path, because any user of the machine
+    can connect.
+
     Raises:
         ConfigError: the address cannot be bound.
     """
 
-    def __init__(self, at: Address, pages: Pages) -> None:
+    def __init__(self, at: Address, pages: Pages, token: str = "") -> None:
+        self.prefix: Final = token and f"/{token}"
         self.pages: Final = pages
         if ":" in at.host:
             self.address_family = socket.AF_INET6
@@ -70,7 +80,7 @@ class Server(ThreadingHTTPServer):
         name = host.decode() if isinstance(host, bytes) else str(host)
         if name in {"0.0.0.0", "::", "127.0.0.1"}:  # noqa: S104 - compared, not bound
             name = "localhost"
-        return f"http://{f'[{name}]' if ':' in name else name}:{port}/"
+        return f"http://{f'[{name}]' if ':' in name else name}:{port}{self.prefix}/"
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Refuse connections beyond `MAX_THREADS`."""

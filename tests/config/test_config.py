@@ -104,6 +104,13 @@ def test_a_default_gives_way_to_the_setting_that_limits_it():
         Config(probe_interval=0.3, probe_timeout=0.5)
 
 
+def test_only_a_named_cluster_lingers_for_a_day():
+    named = {"MESHCACHE_CLUSTER": "default"}
+
+    assert (600, 86_400) == (Config().linger, Config.load(named).linger)
+    assert 600 == Config.load(named, linger="10m").linger
+
+
 def test_a_suspicion_that_is_too_short_to_be_obeyed_is_refused():
     with pytest.raises(ConfigError, match=r"must be 3\.5s to"):
         Config(suspicion_unlinked=1)

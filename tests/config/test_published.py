@@ -1,10 +1,12 @@
-"""The secrets that the manual once printed still work, but not in silence."""
+"""A secret that the manual once printed lets nobody in."""
 
 import secrets
 
 import pytest
 
+from meshcache import ConfigError
 from meshcache.config import Config
+from meshcache.transport.keys import ClusterKey, derive_key
 
 OWN = secrets.token_hex(32)
 PRINTED = "replace-this-with-a-random-secret"
@@ -15,30 +17,30 @@ PRINTED = "replace-this-with-a-random-secret"
     [
         ("secret", PRINTED),
         ("secret", "only-for-this-tutorial"),
-        ("accepted_secrets", PRINTED),
         ("gateway_password", "replace-this-password"),
     ],
 )
-def test_a_printed_secret_is_accepted_with_one_warning(name, value, caplog):
+def test_a_printed_secret_is_refused(name, value):
     environ = {"MESHCACHE_SECRET": OWN, f"MESHCACHE_{name.upper()}": value}
 
-    for _ in range(2):
-        assert value in getattr(Config.load(environ), name)
-
-    (warning,) = caplog.messages
-    assert warning.startswith(f"{name} has an example from the manual")
-    assert value not in warning
+    with pytest.raises(ConfigError, match=f"^{name} is an example"):
+        Config.load(environ)
 
 
-def test_a_printed_secret_is_noticed_in_a_file(tmp_path, caplog):
+def test_a_printed_secret_is_refused_in_a_file(tmp_path):
     (tmp_path / "secret").write_text(f"{PRINTED}\n")
 
-    Config(secret_file=str(tmp_path / "secret"))
+    with pytest.raises(ConfigError, match="is an example"):
+        Config(secret_file=str(tmp_path / "secret"))
 
-    assert "secret has an example from the manual" in caplog.text
+
+@pytest.mark.slow
+def test_a_printed_secret_admits_no_peer_although_it_is_accepted():
+    keyring = ClusterKey(Config(secret=OWN, accepted_secrets=[PRINTED])).keyring
+
+    assert [derive_key(OWN, "default")] == [*keyring.keys]
 
 
-def test_a_random_secret_gets_no_warning(caplog):
-    Config(secret=OWN, gateway_password=OWN)
-
-    assert [] == caplog.messages
+def test_a_gateways_key_is_refused_without_its_certificate():
+    with pytest.raises(ConfigError, match="set gateway_cert"):
+        Config(gateway_key="key.pem")

@@ -18,6 +18,15 @@ import meshcache
 ANY_PORT = "127.0.0.1:0"
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _open_free_ports(request) -> Iterator[None]:
+    """Let a free port stand for a fixed one, which has no password of its own."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.module.__name__.endswith("test_redis_url"):
+            patch.setattr("meshcache.config.gateways._OWN_PASSWORD", None)
+        yield
+
+
 def port_of(node: meshcache.Node, which: str = "redis") -> int:
     """Return the port that the system chose for a node's gateway."""
     (port,) = list_ports(node, which)

@@ -23,6 +23,8 @@ from tests.conftest import PATIENCE, find_free_port
 def test_a_connection_outlives_the_sibling_that_started_first(make_pair, wire, caplog):
     first, second = make_pair(redis=0)
     leaving, staying = (wire(urlsplit(n.redis_url).port) for n in (first, second))
+    for client, node in (leaving, first), (staying, second):
+        assert "OK" == client.call("AUTH", urlsplit(node.redis_url).password)
     assert "OK" == leaving.call("SET", "price", "old")
     assert b"old" == staying.call("GET", "price")
 
@@ -31,6 +33,16 @@ def test_a_connection_outlives_the_sibling_that_started_first(make_pair, wire, c
     assert 1 == staying.call("DEL", "price")
     assert staying.call("GET", "price") is None
     assert "redis_url" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_client_that_knows_only_the_port_reads_nothing(make_node, wire):
+    node = make_node(redis=0)
+    node.cache("redis:0").set("session", "logged in")
+
+    reply = wire(urlsplit(node.redis_url).port).call("GET", "session")
+
+    assert "NOAUTH" in str(reply)
 
 
 @pytest.mark.slow
@@ -52,7 +64,7 @@ def test_a_client_logs_in_with_the_url(make_node):
     ],
 )
 def test_the_url_names_an_address_to_connect_to(host, settings, url):
-    assert url == format_redis_url(Config(**settings), Address(host, 7))
+    assert url == format_redis_url(Config(redis=7, **settings), Address(host, 7))
 
 
 @pytest.mark.slow
@@ -102,7 +114,9 @@ def test_each_isolated_test_gets_an_empty_gateway(wire):
             url = meshcache.start(redis=0).redis_url
 
             assert url == meshcache.node().redis_url
-            assert 1 == wire(urlsplit(url).port).call("INCR", "visits")
+            client = wire(urlsplit(url).port)
+            client.call("AUTH", urlsplit(url).password)
+            assert 1 == client.call("INCR", "visits")
 
 
 def test_without_a_gateway_the_error_names_the_setting(monkeypatch):

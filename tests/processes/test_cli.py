@@ -10,6 +10,8 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.parse import urljoin
 from urllib.request import urlopen
 from uuid import uuid4
 
@@ -125,6 +127,9 @@ def test_the_dashboard_shows_the_members_until_it_is_stopped(
                 return json.load(answer)["members"]
 
         until(members)
+        with pytest.raises(HTTPError, match="403") as refused:
+            urlopen(urljoin(url, "/data"), timeout=10)
+        refused.value.close()
         roles = [member["role"] for member in members()]
         process.terminate()
 

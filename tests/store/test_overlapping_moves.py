@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from contextlib import closing, contextmanager, suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -240,7 +241,8 @@ def test_each_method_waits_for_the_move(spot, do, method):
 @pytest.fixture(scope="module")
 def gateways(make_standing):
     settings = {"redis": ANY_PORT, "host_lane": False}
-    return make_standing(settings, settings)
+    with patch("meshcache.config.gateways._OWN_PASSWORD", None):
+        yield make_standing(settings, settings)
 
 
 def locate(nodes, key):

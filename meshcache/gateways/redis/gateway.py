@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Final, final
 
+from meshcache.config.gateways import get_redis_password
 from meshcache.gateways.connection import MAX_CLIENTS, Clients
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.gateways.redis.channels import Channels, Publisher
@@ -25,7 +26,7 @@ class Gateway:
     """The Redis gateway of one node. Confined to the gateway's loop."""
 
     def __init__(self, node: Node, clients: Clients) -> None:
-        password = node.config.gateway_password
+        password = get_redis_password(node.config)
         self._keyspaces: dict[int, Keyspace] = {}
         self.node: Final = node
         self.clients: Final = clients
