@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import GeneratorType
 from typing import Any, Generic, ParamSpec, TypeVar, final
 
 from meshcache.engine.context import Context
@@ -33,7 +34,7 @@ class Signal(Generic[Arguments]):
 
 @final
 class Dispatch:
-    """The handler of each type of message and operation."""
+    """The handler of each type of message and operation. It may be a task."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -59,7 +60,7 @@ class Dispatch:
                 reason = Reason.LEAVING if context.leaving else Reason.WRONG_EPOCH
                 context.reply(route, Refused(request.rid, reason))
             else:
-                handler(route, request)
+                self._run(handler(route, request))
 
         self._messages[kind] = serve
 
@@ -72,9 +73,13 @@ class Dispatch:
     def receive(self, route: Route, message: object) -> None:
         """Pass a message to its handler. One without a handler is ignored."""
         if handler := self._messages.get(type(message)):
-            handler(route, message)
+            self._run(handler(route, message))
 
     def start(self, ticket: Ticket, operation: object) -> None:
         """Pass an operation to its handler, if it has one."""
         if handler := self._operations.get(type(operation)):
-            handler(ticket, operation)
+            self._run(handler(ticket, operation))
+
+    def _run(self, returned: object) -> None:
+        if isinstance(returned, GeneratorType):
+            self._context.run(returned)
