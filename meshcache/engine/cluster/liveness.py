@@ -16,6 +16,7 @@ from typing import Final, final
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Signal
+from meshcache.engine.tasks import Future, Task
 from meshcache.membership.machine import Swim
 from meshcache.model import PortState, State
 
@@ -53,7 +54,7 @@ class Liveness:
         self._context = context
         self._peers = peers
         self._swim = swim
-        self._waiting: dict[Peer, list[Callable[[PortState], None]]] = {}
+        self._waiting: dict[Peer, Future[PortState]] = {}
         self._asked: dict[Peer, tuple[str, float]] = {}
         self._suspected: dict[Peer, float] = {}
         self.timeout: Final = min(context.config.request_timeout / 2, MAX_CHECK_SECONDS)
@@ -72,18 +73,17 @@ class Liveness:
         direct = peer.member.address, peer.member.data_address
         return self.find_port_holder(peer.member.data_address) or direct
 
-    def test_port(self, peer: Peer, done: Callable[[PortState], None]) -> None:
+    def test_port(self, peer: Peer) -> Task[PortState]:
         """Ask a peer's data port for a reply, unless that is being done already."""
         control, address = self.locate(peer)
         is_alone = self._peers.host_ids.keys() <= {self._context.me.host_id}
         if self.ask_port is None or is_alone or control != peer.member.address:
-            done(PortState.SILENT)
-        elif peer in self._waiting:
-            self._waiting[peer].append(done)
-        else:
-            self._waiting[peer] = [done]
+            return PortState.SILENT
+        if (state := self._waiting.get(peer)) is None:
+            self._waiting[peer] = state = Future()
             self._asked[peer] = address, self._context.now
             self.ask_port(peer, address)
+        return (yield from state.wait())
 
     def record(self, peer: Peer, state: PortState) -> None:
         """Handle the result of `ask_port`."""
@@ -93,24 +93,19 @@ class Liveness:
             was_busy, peer.is_busy = peer.is_busy, False
             if was_busy:
                 self.found_silent.emit(peer)
-        for done in self._waiting.pop(peer):
-            done(state)
+        self._waiting.pop(peer).set(state)
 
-    def check(self, peer: Peer, done: Callable[[bool], None] = lambda _: None) -> None:
-        """Tell *done* whether a late peer is busy. A recent answer counts again."""
-
-        def finish(state: PortState) -> None:
-            peer.is_busy = state is PortState.ANSWERS and peer in self._asked
-            if peer.is_busy:
-                self.found_busy.emit(peer)
-            done(peer.is_busy)
-
+    def check(self, peer: Peer) -> Task[bool]:
+        """Return whether a late peer is busy. A recent answer counts again."""
         self._record_lateness(peer)
         asked = None if peer in self._waiting else self._asked.get(peer)
-        if peer.is_busy and asked and self._context.now < asked[1] + self.timeout / 2:
-            finish(PortState.ANSWERS)
-        else:
-            self.test_port(peer, finish)
+        is_recent = asked and self._context.now < asked[1] + self.timeout / 2
+        if not (peer.is_busy and is_recent):
+            state = yield from self.test_port(peer)
+            peer.is_busy = state is PortState.ANSWERS and peer in self._asked
+        if peer.is_busy:
+            self.found_busy.emit(peer)
+        return peer.is_busy
 
     def _record_lateness(self, peer: Peer) -> None:
         """Have the path to a peer tested if it is late again, and gossip is not."""
@@ -120,34 +115,27 @@ class Liveness:
         elif now > since + PATH_TEST_DELAY and peer.member.state is State.ALIVE:
             self.test_path(self.locate(peer)[1])
 
-    def defer_verdict(self, peer: Peer, is_used: Callable[[Peer], bool]) -> None:
+    def defer_verdict(self, peer: Peer, is_used: Callable[[Peer], bool]) -> Task[None]:
         """Keep a new suspect from being declared dead, for as long as it is busy.
 
         A node that has nothing to do with it leaves that check to its watchers.
         """
-        context, node_id = self._context, peer.member.node_id
-        self._suspected[peer] = since = context.now
-
-        def is_current() -> bool:
-            is_suspect = peer.member.state is State.SUSPECT
-            return is_suspect and self._suspected.get(peer) == since
-
-        def check(_now: float) -> None:
-            is_concerned = peer.avoided or peer in self._asked or is_used(peer)
-            if is_current() and (is_concerned or self._swim.is_watching(node_id)):
-                self.check(peer, finish)
-            else:
-                finish(is_busy=True)
-
-        def finish(is_busy: bool) -> None:  # noqa: FBT001
-            if is_current():
-                self._swim.set_grace(node_id, MAX_BUSY_SECONDS if is_busy else 0.0)
-                context.timers.at(context.now + HEARTBEAT_INTERVAL, check)
-
+        node_id = peer.member.node_id
+        self._suspected[peer] = since = self._context.now
         self._swim.set_grace(node_id, MAX_BUSY_SECONDS)
         # Most suspicions are refuted sooner, and then cost the suspect nothing.
-        delay = min(self._swim.settings.probe_interval, HEARTBEAT_INTERVAL)
-        context.timers.at(since + delay, check)
+        yield min(self._swim.settings.probe_interval, HEARTBEAT_INTERVAL)
+        while self._is_suspect(peer, since):
+            is_concerned = peer.avoided or peer in self._asked or is_used(peer)
+            needs_check = is_concerned or self._swim.is_watching(node_id)
+            grants_grace = not needs_check or (yield from self.check(peer))
+            if not self._is_suspect(peer, since):
+                return
+            self._swim.set_grace(node_id, MAX_BUSY_SECONDS if grants_grace else 0.0)
+            yield HEARTBEAT_INTERVAL
+
+    def _is_suspect(self, peer: Peer, since: float) -> bool:
+        return peer.member.state is State.SUSPECT and self._suspected.get(peer) == since
 
     def forget(self, peer: Peer) -> None:
         """Forget a peer that is no longer a member."""

@@ -55,7 +55,7 @@ class DataPorts:
         has_closed = any(peer.port_state is PortState.CLOSED for peer in peers)
         known = [peer for peer in peers if peer.port_state in _OPEN]
         for peer in known[:1] or (peers if has_closed else peers[:1]):
-            self._liveness.test_port(peer, lambda _state: None)
+            self._context.run(self._liveness.test_port(peer))
 
     def report_closed(self) -> None:
         """Test the owners that have a closed port, and tell those with no other."""
@@ -72,5 +72,5 @@ class DataPorts:
                 request = partial(
                     CheckHealth, store=store, withdraw_reason=0, is_empty=False
                 )
-                self._calls.request(peer, request, lambda _: None, may_be_slow=True)
+                self._context.run(self._calls.ask(peer, request, may_be_slow=True))
             self.test(host_id)

@@ -144,7 +144,9 @@ class Silences:
 
         def check_ports(_now: float) -> None:
             for peer in tried if left > 0 else ():
-                self._liveness.check(peer, partial(record_port, peer))
+                self._context.run(
+                    self._liveness.check(peer), partial(record_port, peer)
+                )
 
         def record_port(peer: Peer, is_busy: bool) -> None:  # noqa: FBT001
             if is_busy:
