@@ -15,20 +15,18 @@ to it. A busy or paused process keeps those, so load does not cause such a verdi
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Final, final
 
 from meshcache.config.timers import EARLIEST_VERDICT
-from meshcache.engine.cluster.calls import Answer, Calls, Loss
+from meshcache.engine.cluster.calls import Calls, Loss
 from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.ops import ProbeHost, Ticket
+from meshcache.engine.tasks import Future, Task, wait_for_any
 from meshcache.membership.machine import Swim
 from meshcache.model import host_id_of, store_of
 from meshcache.store.store import Store
-from meshcache.wire.messages import GetTableDigest
 
 MARK_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
 MAX_PROBED_NODES: Final = 3
@@ -57,7 +55,7 @@ class Silences:
         self._swim = swim
         self._liveness = liveness
         self._probed: set[Peer] = set()
-        self._trying: dict[tuple[int, float], list[Callable[[bool], None]]] = {}
+        self._trying: dict[tuple[int, float], Future[bool]] = {}
         self._slow_since: dict[int, float] = {}
 
     def mark(self, store: int, now: float, *, is_silent: bool) -> bool:
@@ -89,95 +87,59 @@ class Silences:
         """Ask the nodes of a slow host for a reply, which ends its mark."""
         peers = self._peers.list_on_host(op.host_id)
         for peer in sorted(peers, key=lambda each: each.avoided)[:MAX_PROBED_NODES]:
-            self._probe_node(peer)
+            self._context.run(self._calls.probe(peer, self._probed))
         store, now = store_of(op.host_id), self._context.now
         if self._context.config.replicas and store not in self._slow_since:
             self._slow_since[store] = now
-            self._context.timers.at(
-                now + EARLIEST_VERDICT, partial(self._judge, store, now)
-            )
+            self._context.run(self._judge(store, now))
 
-    def _judge(self, store: int, since: float, now: float) -> None:
+    def _judge(self, store: int, since: float) -> Task[None]:
         """End the suspicions of a host that has been slow, and has no connections."""
-        context, row = self._context, self._store.backups.find_row(store)
-        peers = self._peers.list_on_host(host_id_of(store))
-        if self._slow_since.get(store) != since:
-            return
-        if row is None or row.slow_until_ms <= now * 1000 or not peers:
-            del self._slow_since[store]
-            return
-        contacts = self._peers.contacts.items()
-        heard = {s for s, at in contacts if at > since + HEARTBEAT_INTERVAL}
-        # If no third host is heard, this one may be cut off.
-        is_sure = store not in heard and bool(heard - {context.me.store})
-        if is_sure and context.count_waited(since) >= EARLIEST_VERDICT - 1e-6:
-            for peer in peers:
-                self._swim.expire_unlinked(peer.member.node_id, now)
-        context.timers.at(
-            now + VERDICT_POLL_INTERVAL, partial(self._judge, store, since)
-        )
+        context = self._context
+        yield EARLIEST_VERDICT
+        while self._slow_since.get(store) == since:
+            row = self._store.backups.find_row(store)
+            peers = self._peers.list_on_host(host_id_of(store))
+            if row is None or row.slow_until_ms <= context.now * 1000 or not peers:
+                del self._slow_since[store]
+                return
+            contacts = self._peers.contacts.items()
+            heard = {s for s, at in contacts if at > since + HEARTBEAT_INTERVAL}
+            # If no third host is heard, this one may be cut off.
+            is_sure = store not in heard and bool(heard - {context.me.store})
+            if is_sure and context.count_waited(since) >= EARLIEST_VERDICT - 1e-6:
+                for peer in peers:
+                    self._swim.expire_unlinked(peer.member.node_id, context.now)
+            yield VERDICT_POLL_INTERVAL
 
-    def try_host(
-        self, store: int, timeout: float, done: Callable[[bool], None]
-    ) -> None:
-        """Ask a few nodes of a host for a reply; tell *done* whether none has come.
+    def try_host(self, store: int, timeout: float) -> Task[bool]:
+        """Ask a few nodes of a host for a reply; return whether none has come.
 
         That of a data port counts too, unless the link to its engine is broken. Every
         owner may want to know this of one late host, so they share an attempt.
         """
+        if (is_silent := self._trying.get((store, timeout))) is None:
+            self._trying[store, timeout] = is_silent = Future()
+            self._context.run(self._try_nodes(store, timeout), is_silent.set)
+        return (yield from is_silent.wait())
 
-        def finish(is_silent: bool) -> None:  # noqa: FBT001
-            for waiter in self._trying.pop((store, timeout)):
-                waiter(is_silent)
-
-        waiters = self._trying.setdefault((store, timeout), [])
-        waiters.append(done)
-        if len(waiters) == 1:
-            self._try_nodes(store, timeout, finish)
-
-    def _try_nodes(
-        self, store: int, timeout: float, done: Callable[[bool], None]
-    ) -> None:
-        peers = self._peers.list_on_host(host_id_of(store))
+    def _try_nodes(self, store: int, timeout: float) -> Task[bool]:
+        context, peers = self._context, self._peers.list_on_host(host_id_of(store))
         tried = sorted(peers, key=lambda peer: not peer.usable)[:MAX_PROBED_NODES]
-        left, busy = len(tried), list[Peer]()
+        pings = [context.start(self._ping(peer, timeout)) for peer in tried]
+        has_reply = context.start(wait_for_any(pings))
+        yield from context.wait_at_most(timeout / 4, has_reply)
+        unanswered = () if has_reply.is_done else tried
+        checks = {p: context.start(self._liveness.check(p)) for p in unanswered}
+        is_silent = not (yield from has_reply.wait())
+        del self._trying[store, timeout]
+        return is_silent and all(p.is_unlinked for p in checks if checks[p].is_true)
 
-        def check_ports(_now: float) -> None:
-            for peer in tried if left > 0 else ():
-                self._context.run(
-                    self._liveness.check(peer), partial(record_port, peer)
-                )
-
-        def record_port(peer: Peer, is_busy: bool) -> None:  # noqa: FBT001
-            if is_busy:
-                busy.append(peer)
-
-        def record(answer: Answer | Loss) -> None:
-            nonlocal left
-            left = left - 1 if isinstance(answer, Loss) else min(left - 1, 0)
-            if not left:
-                done(isinstance(answer, Loss) and all(p.is_unlinked for p in busy))
-
-        self._context.timers.at(self._context.now + timeout / 4, check_ports)
-        if not tried:
-            done(True)
-        for peer in tried:
-            self._calls.request(
-                peer,
-                GetTableDigest,
-                record,
-                timeout=timeout,
-                avoided_too=True,
-                may_be_slow=True,
-            )
-
-    def _probe_node(self, peer: Peer) -> None:
-        def end(_answer: Answer | Loss) -> None:
-            self._probed.discard(peer)
-
-        if peer not in self._probed:
-            self._probed.add(peer)
-            self._calls.request(peer, GetTableDigest, end, avoided_too=True)
+    def _ping(self, peer: Peer, timeout: float) -> Task[bool]:
+        answer = yield from self._calls.ping(
+            peer, timeout=timeout, avoided_too=True, may_be_slow=True
+        )
+        return not isinstance(answer, Loss)
 
     def record_timeout(self, peer: Peer) -> None:
         """Mark the host of a node that has missed a timeout, if it was its last.

@@ -394,4 +394,6 @@ class Withdrawal:
             )
             context.reply(route, health)
 
-        self._cluster.silences.try_host(request.store, self._timeout, reply)
+        self._context.run(
+            self._cluster.silences.try_host(request.store, self._timeout), reply
+        )
