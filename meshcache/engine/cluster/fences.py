@@ -21,16 +21,15 @@ the death has no record of it, and asks witnesses instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 from typing import Final, final
 
-from meshcache.engine.cluster.calls import Answer, Calls, Loss
+from meshcache.engine.cluster.calls import Calls
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.tasks import Gather
+from meshcache.engine.tasks import Task
 from meshcache.model import Member, host_id_of
 from meshcache.store.access import StoreSteps
 from meshcache.store.backups import HostRow, Rejoin
@@ -150,17 +149,12 @@ class Fences:
         peers = filter(None, map(self._peers.find_usable, sorted(others)))
         return sorted(peers, key=lambda peer: peer.member.epoch)[:MAX_WITNESSES]
 
-    def ask_witnesses(
-        self, witnesses: list[Peer], store: int, done: Callable[[bool], None]
-    ) -> None:
-        """Tell *done* whether a host may be used, as none of *witnesses* objects."""
-
-        def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
-            done(not any(isinstance(answer, Refused) for answer in answers))
-
-        gather = Gather[Answer | Loss | None](len(witnesses), None, finish)
+    def ask_witnesses(self, witnesses: list[Peer], store: int) -> Task[bool]:
+        """Return whether a host may be used, as none of *witnesses* objects."""
         request = partial(AskWitness, store=store, hosts=0)
         timeout = self._context.config.request_timeout / 4
-        for index, peer in enumerate(witnesses):
-            put = partial(gather.put, index)
-            self._calls.request(peer, request, put, timeout=timeout, may_be_slow=True)
+        answers = yield from self._context.run_all(
+            self._calls.ask(peer, request, timeout=timeout, may_be_slow=True)
+            for peer in witnesses
+        )
+        return not any(isinstance(answer, Refused) for answer in answers)
