@@ -31,7 +31,7 @@ All but `START_DELAY` are limits: a check ends each wait as soon as its cause is
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 EARLIEST_VERDICT: Final = 3.0
 """The least seconds of silence after which a node declares another dead."""
@@ -65,6 +65,62 @@ def find_first_wait(request_timeout: float) -> float:
 
 SERVER_PATIENCE: Final = 30.0
 """What gunicorn allows for a request, a worker's start and a stop; Kubernetes too."""
+
+# --- A large cluster -----------------------------------------------------------------
+
+HOSTS_PER_TIMEOUT: Final = 16
+"""The hosts whose calls a node with little CPU answers in one `request_timeout`."""
+
+MAX_CLAIM_DELAY: Final = 1.0
+"""The longest pause between two rounds of claims."""
+
+
+class ScaledTimers(NamedTuple):
+    """The timers that grow with the number of *hosts* that a node has peers on."""
+
+    hosts: int
+    request_timeout: float
+    outage_timeout: float
+
+    @property
+    def is_large_cluster(self) -> bool:
+        """Whether a node may need more than one timeout to answer every host."""
+        return self.hosts > HOSTS_PER_TIMEOUT
+
+    @property
+    def allowance(self) -> float:
+        """The further seconds for a call that every host may be making to one peer."""
+        seconds = (self.hosts / HOSTS_PER_TIMEOUT - 1) * self.request_timeout
+        return min(max(seconds, 0.0), self.outage_timeout)
+
+    @property
+    def newcomer_seconds(self) -> float:
+        """For a newcomer with little CPU to call all hosts."""
+        return 6 * self.allowance
+
+    @property
+    def standoff_seconds(self) -> float:
+        """Until all hosts are asked again. One may have got the refused partitions."""
+        return 5.0 + self.allowance
+
+    @property
+    def claim_gap(self) -> float:
+        """The most seconds between two claims in a row to one host.
+
+        A retry also waits for the other claims, and for up to three `OpenStream`.
+        """
+        return MAX_CLAIM_DELAY + 4 * (self.request_timeout + self.allowance)
+
+    @property
+    def offer_delay(self) -> float:
+        """Until partitions are offered. Their owner normally asks for them first."""
+        return 1.0 + self.allowance
+
+    @property
+    def offer_interval(self) -> float:
+        """The least seconds between offers, unless a split has just ended."""
+        return self.allowance
+
 
 # --- A start -------------------------------------------------------------------------
 

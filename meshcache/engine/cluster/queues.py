@@ -12,6 +12,7 @@ from enum import Enum, auto
 from typing import Final, final
 
 from meshcache.clock import NEVER
+from meshcache.config.timers import ScaledTimers
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import Context
 from meshcache.model import Member, host_id_of
@@ -20,12 +21,6 @@ from meshcache.turns import Turns
 
 ENGINE_TURNS: Final = 3
 APPLICATION_TURNS: Final = 8
-
-HOSTS_PER_TIMEOUT: Final = 16
-"""The hosts whose calls a node with little CPU answers in one `request_timeout`."""
-
-NEWCOMER_ALLOWANCES: Final = 6
-"""How many times `allowance` a newcomer with little CPU takes to call all hosts."""
 
 NEWCOMER_POLL_INTERVAL: Final = 0.05
 """A newcomer may call a sibling of this node, which only the store then shows."""
@@ -57,16 +52,10 @@ class Queues:
         self._newcomers: dict[int, float] = {}
 
     @property
-    def allowance(self) -> float:
-        """The further seconds for a call that every host may be making to one peer."""
+    def timers(self) -> ScaledTimers:
+        """The timers for the present number of hosts."""
         config, hosts = self._context.config, len(self._peers.host_ids)
-        seconds = (hosts / HOSTS_PER_TIMEOUT - 1) * config.request_timeout
-        return min(max(seconds, 0.0), config.outage_timeout)
-
-    @property
-    def newcomer_seconds(self) -> float:
-        """For how long calls wait for a newcomer that has not called."""
-        return NEWCOMER_ALLOWANCES * self.allowance
+        return ScaledTimers(hosts, config.request_timeout, config.outage_timeout)
 
     def is_unneeded(self, turns: int = ENGINE_TURNS) -> bool:
         """Return whether every other host can have a turn at the same time."""
@@ -121,12 +110,12 @@ class Queues:
         A host that returns is none. It may serve old entries, so it must be told soon.
         """
         context, is_new = self._context, member.host_id not in self._peers.host_ids
-        if not (is_new and member.weight and self.allowance):
+        if not (is_new and member.weight and self.timers.is_large_cluster):
             return
         if member.epoch > context.me.epoch and member.store not in self._cursors.read():
             if not self._newcomers:
                 context.timers.at(context.now, self._check_newcomers)
-            self._newcomers[member.store] = context.now + self.newcomer_seconds
+            self._newcomers[member.store] = context.now + self.timers.newcomer_seconds
 
     def _check_newcomers(self, now: float) -> None:
         cursors = self._cursors.read()
