@@ -87,10 +87,10 @@ class Liveness:
 
     def record(self, peer: Peer, state: PortState) -> None:
         """Handle the result of `ask_port`."""
-        peer.port_state = state
+        was_busy = peer.is_busy
+        peer.record_port(state)
         if state is not PortState.ANSWERS:
             self._asked.pop(peer, None)
-            was_busy, peer.is_busy = peer.is_busy, False
             if was_busy:
                 self.found_silent.emit(peer)
         self._waiting.pop(peer).set(state)
@@ -102,17 +102,19 @@ class Liveness:
         is_recent = asked and self._context.now < asked[1] + self.timeout / 2
         if not (peer.is_busy and is_recent):
             state = yield from self.test_port(peer)
-            peer.is_busy = state is PortState.ANSWERS and peer in self._asked
+            if state is PortState.ANSWERS and peer in self._asked:
+                peer.mark_busy()
+            else:
+                peer.end_busy()
         if peer.is_busy:
             self.found_busy.emit(peer)
         return peer.is_busy
 
     def _record_lateness(self, peer: Peer) -> None:
         """Have the path to a peer tested if it is late again, and gossip is not."""
-        now, since = self._context.now, peer.late_since
-        if now > since + KEEP_SECONDS:
-            peer.late_since = now
-        elif now > since + PATH_TEST_DELAY and peer.member.state is State.ALIVE:
+        now = self._context.now
+        since = peer.record_lateness(now, KEEP_SECONDS)
+        if now > since + PATH_TEST_DELAY and peer.member.state is State.ALIVE:
             self.test_path(self.locate(peer)[1])
 
     def defer_verdict(self, peer: Peer, is_used: Callable[[Peer], bool]) -> Task[None]:
@@ -139,7 +141,7 @@ class Liveness:
 
     def forget(self, peer: Peer) -> None:
         """Forget a peer that is no longer a member."""
-        peer.is_busy = False
+        peer.end_busy()
         self._asked.pop(peer, None)
         self._suspected.pop(peer, None)
 
@@ -150,4 +152,4 @@ class Liveness:
             if age > KEEP_SECONDS:
                 del self._asked[peer]
             if age > KEEP_SECONDS or (age > 2 * self.timeout and peer.usable):
-                peer.is_busy = False
+                peer.end_busy()

@@ -124,7 +124,7 @@ class Router:
         If its host has no usable node left, route its moving partitions to their new
         owners.
         """
-        peer.avoided = True
+        peer.avoid()
         host_id = peer.member.host_id
         if not any(
             sibling.usable or sibling.is_busy

@@ -151,13 +151,13 @@ class Silences:
         if row is None or not all(each.is_silent for each in peers):
             return
         if row.slow_until_ms or not peer.has_marked_host:
-            peer.has_marked_host = True
+            peer.mark_host()
             self.mark(store, self._context.now, is_silent=True)
 
     def record_reply(self, peer: Peer) -> None:
         """End the marks of a host that has answered."""
         self._slow_since.pop(peer.member.store, None)
-        peer.has_marked_host = False
+        peer.record_sign_of_life()
         if (row := self._store.backups.find_row(peer.member.store)) is None:
             return
         if row.slow_until_ms:
