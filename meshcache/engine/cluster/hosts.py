@@ -20,8 +20,10 @@ from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.tasks import Task
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, State, host_id_of, store_of
+from meshcache.store.access import LockUnavailable
 from meshcache.store.store import StoreSteps
 
 DISCOVERY_POLL_INTERVAL: Final = 0.02
@@ -80,7 +82,7 @@ class Hosts:
         self._seen: set[int] = set()
         self._dropped: dict[int, float] = {}
         self._changing = False
-        context.timers.at(context.now, self._poll_discovery)
+        context.run(self._poll_discovery())
 
     def weights(self) -> dict[int, int]:
         """Return the weights of the hosts that hold partitions, by store id."""
@@ -111,13 +113,14 @@ class Hosts:
         if met and self._ownership.opened:
             self._seen |= met & self._ownership.hosts().keys()
 
-    def _poll_discovery(self, now: float) -> None:
+    def _poll_discovery(self) -> Task[None]:
+        yield 0.0
         self.reconcile()
-        if self._ownership.opened:
-            # A sibling may have opened the store, and that notifies nobody here.
-            self._context.out.append(TableChanged(self._router.table))
-        else:
-            self._context.timers.at(now + DISCOVERY_POLL_INTERVAL, self._poll_discovery)
+        while not self._ownership.opened:
+            yield DISCOVERY_POLL_INTERVAL
+            self.reconcile()
+        # A sibling may have opened the store, and that notifies nobody here.
+        self._context.out.append(TableChanged(self._router.table))
 
     def reconcile(self) -> None:
         """Record which hosts have joined or left, and start the resulting handovers."""
@@ -154,20 +157,27 @@ class Hosts:
         if is_written and not (joined or has_moved or gone & set(known) or vanished):
             self.current.emit()
             return
+        context.run(self._change(hosts, gone, vanished, joined.keys()))
+
+    def _change(
+        self,
+        hosts: dict[int, int],
+        gone: set[int],
+        vanished: list[int],
+        joined: Collection[int],
+    ) -> Task[None]:
         self._changing = True
-
-        def done(_none: None) -> None:
+        try:
+            yield from self._write_list(hosts, gone, vanished)
+        except LockUnavailable:
             self._changing = False
-            self.checking.emit()
-            self.current.emit()
-            context.out.append(TableChanged(self._router.table))
-
-        def on_blocked() -> None:
-            self._changing = False
-            self._seen = (self._seen | gone) - joined.keys()
-            context.timers.at(context.now + RETRY_DELAY, lambda _now: self.reconcile())
-
-        context.run(self._change(hosts, gone, vanished), done, on_blocked)
+            self._seen = (self._seen | gone).difference(joined)
+            self._context.after(RETRY_DELAY, self.reconcile)
+            return
+        self._changing = False
+        self.checking.emit()
+        self.current.emit()
+        self._context.out.append(TableChanged(self._router.table))
 
     def _is_overdue(self, store: int) -> bool:
         """Return whether to give up meeting an owner on a host that a sibling listed.
@@ -211,7 +221,7 @@ class Hosts:
             if not is_new or self._router.has_heard_of(store)
         ]
 
-    def _change(
+    def _write_list(
         self, hosts: dict[int, int], gone: set[int], vanished: list[int]
     ) -> StoreSteps[None]:
         lost = gone & self._ownership.hosts().keys() - {self._store.shared.host}
