@@ -19,7 +19,6 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import MAX_VERSION, NEVER
-from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.diagnosis import Evidence, diagnose, has_closed_port
 from meshcache.engine.cluster.incidents import Incidents
@@ -28,7 +27,7 @@ from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.tasks import Gather
+from meshcache.engine.tasks import Task
 from meshcache.model import State, host_id_of
 from meshcache.placement.forecast import forecast_shares
 from meshcache.store.backups import WithdrawReason
@@ -138,7 +137,7 @@ class Withdrawal:
     def _serve(self, route: Route, request: CheckHealth) -> None:
         context = self._context
         if request.store != context.me.store:
-            self._report(route, request)
+            context.run(self._report(route, request))
             return
         context.reply(route, Acknowledged(request.rid))
         if context.now >= self._complaint_at + HEARTBEAT_INTERVAL / 2:
@@ -156,7 +155,7 @@ class Withdrawal:
             self._is_due = True
         else:
             self._cluster.is_checking_health, self._is_due = True, False
-            self._context.timers.at(self._context.now + delay, self._check)
+            self._context.run(self._check(delay))
 
     def _list_hosts(self, *, are_owners: bool) -> list[Peer]:
         """Return a node of each other owner, or of each other host that is none.
@@ -169,51 +168,53 @@ class Withdrawal:
         peers = filter(None, map(self._peers.choose, hosts - {me.host_id}))
         return sorted(peers, key=lambda peer: peer.member.store ^ me.store)
 
-    def _check(self, now: float) -> None:
+    def _choose_asked(self) -> list[Peer]:
         context, reason = self._context, self._store.backups.withdraw_reason
         asked = self._list_hosts(are_owners=True)
         if reason and len(asked) < MIN_OWNERS:
             # The last owner may be dead, while another host has entries to hand over.
             asked += self._list_hosts(are_owners=False)[:MAX_ASKED]
         elif not reason:
-            has_complaint = now < self._complaint_at + MEETING_TIME
+            has_complaint = context.now < self._complaint_at + MEETING_TIME
             is_owner = context.me.weight and (len(asked) >= MIN_OWNERS or has_complaint)
             asked = asked[:MAX_ASKED] if is_owner else []
+        return asked
 
-        def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
-            pairs = zip(asked, answers[1:], strict=True)
-            replies = {peer: each for peer, each in pairs if isinstance(each, Health)}
-            self._cluster.is_checking_health = False
-            is_unanswered = len(replies) < MIN_OWNERS and context.me.weight
-            if self._is_due or (
-                is_unanswered and now < self._doubted_at + MEETING_TIME
-            ):
-                self._check_soon()
-            if self._store.backups.withdraw_reason:
-                evidence = self._collect_evidence(replies, len(asked), now)
-                self._consider_return(evidence, [*replies.values()])
+    def _check(self, delay: float) -> Task[None]:
+        """Ask other hosts what they have seen of this one, and act on that."""
+        yield delay
+        context, now, asked = self._context, self._context.now, self._choose_asked()
+        replies = yield from self._ask(asked)
+        self._cluster.is_checking_health = False
+        is_unanswered = len(replies) < MIN_OWNERS and context.me.weight
+        if self._is_due or (is_unanswered and now < self._doubted_at + MEETING_TIME):
+            self._check_soon()
+        if self._store.backups.withdraw_reason:
             evidence = self._collect_evidence(replies, len(asked), now)
-            self._consider_withdrawal(evidence, now)
-            self._report_lack_of_room(evidence, replies)
+            self._consider_return(evidence, [*replies.values()])
+        evidence = self._collect_evidence(replies, len(asked), now)
+        self._consider_withdrawal(evidence, now)
+        self._report_lack_of_room(evidence, replies)
 
-        gather = Gather[Answer | Loss | None](len(asked) + 1, None, finish)
+    def _ask(self, peers: list[Peer]) -> Task[dict[Peer, Health]]:
+        store, reason = self._context.me.store, self._store.backups.withdraw_reason
         is_empty = self._was_empty = bool(reason) and self._is_empty()
-        for index, peer in enumerate(asked, 1):
-            self._cluster.calls.request(
+        request = partial(
+            CheckHealth, store=store, withdraw_reason=reason, is_empty=is_empty
+        )
+        answers = yield from self._context.run_all(
+            self._cluster.calls.ask(
                 peer,
-                partial(
-                    CheckHealth,
-                    store=context.me.store,
-                    withdraw_reason=reason,
-                    is_empty=is_empty,
-                ),
-                partial(gather.put, index),
+                request,
                 timeout=2 * self._timeout,
                 avoided_too=True,
                 may_be_slow=True,
                 queue=Queue.PARTITIONS,
             )
-        gather.put(0, None)
+            for peer in peers
+        )
+        pairs = zip(peers, answers, strict=True)
+        return {peer: each for peer, each in pairs if isinstance(each, Health)}
 
     def _is_empty(self) -> bool:
         ownership = self._manager.ownership
@@ -288,8 +289,11 @@ class Withdrawal:
         self._cluster.standby.begin()
         self._check_soon(0.0)
         if reason is WithdrawReason.UNREACHABLE:
-            steps = self._manager.make_dormant(MAX_VERSION)
-            context.run(steps, lambda _dormant: self._cluster.resign())
+            context.run(self._resign())
+
+    def _resign(self) -> Task[None]:
+        yield from self._manager.make_dormant(MAX_VERSION)
+        self._cluster.resign()
 
     def _extend_absence(self) -> None:
         table = self._store.backups
@@ -324,7 +328,7 @@ class Withdrawal:
         """Give up this node's weight if another node has made the host withdraw."""
         context = self._context
         if self._store.backups.withdraw_reason and context.me.weight:
-            context.timers.at(context.now, lambda _now: self._cluster.standby.begin())
+            context.after(0.0, self._cluster.standby.begin)
         elif (
             self._store.backups.withdraw_reason
             and not self._was_empty
@@ -348,7 +352,7 @@ class Withdrawal:
         )
         return shares.get(self._context.me.store, 0.0) <= self._max_share
 
-    def _report(self, route: Route, request: CheckHealth) -> None:
+    def _report(self, route: Route, request: CheckHealth) -> Task[None]:
         context, table = self._context, self._store.backups
         row, now_ms = table.find_row(request.store), int(context.now * 1000)
         recently = now_ms - int(FAILURE_WINDOW * 1000)
@@ -375,25 +379,20 @@ class Withdrawal:
         lacks_room = not (
             request.withdraw_reason or self._has_room_without(request.store)
         )
-
-        def reply(is_silent: bool) -> None:  # noqa: FBT001
-            has_recovered = row is not None and row.answered_at_ms > now_ms
-            is_closed = ports.is_closed(host_id)
-            # A stall of this host explains late replies, but no failed connections.
-            is_sure = not has_stalled or (is_silent and is_closed)
-            flags = LACKS_ROOM * lacks_room | PORT_CLOSED * (
-                is_closed and not is_silent
-            )
-            health = Health(
-                request.rid,
-                owners | flags,
-                can_spare=is_healthy and is_sure and owners >= MIN_OWNERS,
-                keeps_failing=row is not None and row.has_failed_twice_since(recently),
-                is_member=host_id in self._peers.host_ids,
-                is_unreachable=is_silent and not has_recovered,
-            )
-            context.reply(route, health)
-
-        self._context.run(
-            self._cluster.silences.try_host(request.store, self._timeout), reply
+        is_silent = yield from self._cluster.silences.try_host(
+            request.store, self._timeout
         )
+        has_recovered = row is not None and row.answered_at_ms > now_ms
+        is_closed = ports.is_closed(host_id)
+        # A stall of this host explains late replies, but no failed connections.
+        is_sure = not has_stalled or (is_silent and is_closed)
+        flags = LACKS_ROOM * lacks_room | PORT_CLOSED * (is_closed and not is_silent)
+        health = Health(
+            request.rid,
+            owners | flags,
+            can_spare=is_healthy and is_sure and owners >= MIN_OWNERS,
+            keeps_failing=row is not None and row.has_failed_twice_since(recently),
+            is_member=host_id in self._peers.host_ids,
+            is_unreachable=is_silent and not has_recovered,
+        )
+        context.reply(route, health)
