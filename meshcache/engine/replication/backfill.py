@@ -7,10 +7,10 @@ merged by version. A key that a request needs before it has arrived is fetched a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, cast, final
 
-from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
@@ -23,6 +23,7 @@ from meshcache.engine.replication.follower import (
 )
 from meshcache.engine.replication.merging import Merge, ReleasedPartitions
 from meshcache.engine.roles import HeldRole
+from meshcache.engine.tasks import Task
 from meshcache.hashing import key_hash
 from meshcache.store.backups import BackupState
 from meshcache.store.layout import SEGMENTS
@@ -33,7 +34,7 @@ from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.wire.blocks import LOGGED, OVERSIZED, BlockRecord, decode_block
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.handover import Carried, CarriedEntry, FetchLeft
-from meshcache.wire.replication import SNAPSHOT_DONE, StreamData
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor, StreamData
 
 RECORDS_PER_TURN: Final = 512
 TURN_PAUSE: Final = 0.0001
@@ -122,7 +123,7 @@ class Backfill(Follower):
         if not self.lanes:
             self._on_finished()
 
-    def confirm_backed_up(self, partitions: Collection[int]) -> None:
+    def confirm_backed_up(self, partitions: Collection[int]) -> Task[None]:
         """Let the source drop partitions, once their backups have the merged entries.
 
         If that takes long, the source offers them again, and is answered then.
@@ -131,21 +132,20 @@ class Backfill(Follower):
         heads = [*map(stream.read_head, range(len(self._store.segments)))]
         is_needed = self._is_contested and self._manager.ownership.replication_enabled
         until = context.now + context.config.request_timeout
-
-        def check(now: float) -> None:
-            if not is_needed or all(
-                at.log_id != head.log_id
-                or (at.small >= head.small and at.main >= head.main)
-                for at, head in zip(
-                    self._recovery.ledger.read_cursors(), heads, strict=False
-                )
-            ):
-                self.confirm_taken(partitions)
-            elif now < until:
-                context.timers.at(now + RETRY_DELAY, check)
-
         self._store.request_push()
-        check(context.now)
+        while is_needed and not self._is_backed_up(heads):
+            if context.now >= until:
+                return
+            yield RETRY_DELAY
+        self.confirm_taken(partitions)
+
+    def _is_backed_up(self, heads: list[StreamCursor]) -> bool:
+        pairs = zip(self._recovery.ledger.read_cursors(), heads, strict=False)
+        return all(
+            at.log_id != head.log_id
+            or (at.small >= head.small and at.main >= head.main)
+            for at, head in pairs
+        )
 
     def store(self, blocks: Sequence[bytes]) -> StoreSteps[None]:
         """Merge blocks: whole, unless a split requires checking each entry."""
@@ -161,23 +161,16 @@ class Backfill(Follower):
         except ValueError as error:
             raise LockUnavailable from error
 
-    def fetch(
-        self, keys: tuple[bytes, ...], done: Callable[[Iterable[bytes]], None]
-    ) -> None:
-        """Fetch *keys* ahead of the stream; *done* gets them back if that fails."""
-
-        def on_reply(reply: Answer | Loss) -> None:
-            if isinstance(reply, Carried) and self in self._backfills:
-                steps = self._store_entries(reply.entries)
-                self._context.run(steps, lambda _none: done(()), partial(done, keys))
-            else:
-                done(keys)
-
+    def fetch(self, keys: tuple[bytes, ...]) -> Task[tuple[bytes, ...]]:
+        """Fetch *keys* ahead of the stream, and return them if that fails."""
         if keys and (peer := self._peers.choose(self.host_id)):
             request = partial(FetchLeft, keys=keys)
-            self._calls.request(peer, request, on_reply, avoided_too=True)
-        else:
-            done(keys)
+            reply = yield from self._calls.ask(peer, request, avoided_too=True)
+            if isinstance(reply, Carried) and self in self._backfills:
+                with suppress(LockUnavailable):
+                    yield from self._store_entries(reply.entries)
+                    return ()
+        return keys
 
     def _store_entries(self, entries: Iterable[CarriedEntry]) -> StoreSteps[None]:
         records = (

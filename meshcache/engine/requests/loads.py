@@ -22,6 +22,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.requests.immediate import redirect
 from meshcache.engine.requests.leases import LeaseReleases
 from meshcache.engine.requests.waiting import Fetch
+from meshcache.engine.tasks import Task
 from meshcache.hashing import key_hash
 from meshcache.model import NodeId
 from meshcache.store import outcomes
@@ -136,7 +137,7 @@ class LoadServer:
         deadline = context.now + spec.lease.seconds
         request = _Request(route, number, spec, key_hash(spec.key), deadline)
         self._open[route, number] = request
-        self._fetch([spec.key], lambda _failed: self._acquire(request))
+        context.run(self._fetch_and_acquire(request))
         self._schedule_poll()
 
     def cancel(self, route: Route, number: int) -> None:
@@ -170,6 +171,10 @@ class LoadServer:
             self._context.respond(request.route, request.number, items)
 
     # --- leases ------------------------------------------------------------------
+
+    def _fetch_and_acquire(self, request: _Request) -> Task[None]:
+        yield from self._fetch([request.spec.key])
+        self._acquire(request)
 
     def _acquire(self, request: _Request) -> None:
         context = self._context

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection
 from functools import partial
 from typing import Final, final
 
@@ -17,6 +16,7 @@ from meshcache.engine.requests.listings import request_listing, serve_listing
 from meshcache.engine.requests.loads import LoadServer
 from meshcache.engine.requests.reports import ReportCollector
 from meshcache.engine.requests.waiting import Fetch, WaitingRequests
+from meshcache.engine.tasks import Task
 from meshcache.wire.gateways import ListKeys, ListStoredKeys
 from meshcache.wire.handover import FetchKeys, KeysFetched
 from meshcache.wire.messages import Cancel, LeaseRelease, LeaseSet
@@ -107,13 +107,10 @@ class RequestServer:
         else:
             start()
 
-    def _fetch_keys(self, route: Route, message: FetchKeys) -> None:
+    def _fetch_keys(self, route: Route, message: FetchKeys) -> Task[None]:
         """Fetch arriving keys for a sibling, and reply when they are in the store."""
-
-        def reply(failed: Collection[bytes]) -> None:
-            self._context.reply(route, KeysFetched(message.rid, 0, (), (*failed,)))
-
-        self._fetch(message.keys, reply)
+        failed = yield from self._fetch(message.keys)
+        self._context.reply(route, KeysFetched(message.rid, 0, (), (*failed,)))
 
     def update_gauges(self) -> None:
         """Set the gauges of loads. Thread-safe."""
