@@ -93,15 +93,16 @@ class RequestServer:
             if kind == LOAD:
                 start = partial(self.loads.serve, route, number, decode_load(strings))
             elif kind == READ_WAIT:
-                start = partial(self.waiting.read, [*map(check_key, strings)], done)
-            else:
                 start = partial(
-                    self.waiting.write,
+                    context.run, self.waiting.read([*map(check_key, strings)]), done
+                )
+            else:
+                write = self.waiting.write(
                     *decode_write(strings),
-                    done,
                     deadline=decode_deadline(strings),
                     has_notes=asks_for_notes(strings),
                 )
+                start = partial(context.run, write, done)
         except (struct.error, ValueError):
             done([])
         else:
