@@ -15,7 +15,6 @@ or a new owner, can resume without a snapshot.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Final, NamedTuple, final
 
 from meshcache.clock import NEVER, time_of
@@ -25,8 +24,9 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.sets import States
 from meshcache.engine.replication.backup_host import BackupHost, Description
 from meshcache.engine.replication.follower import Bandwidth, FlowControl
-from meshcache.engine.replication.terms import Done, Terms
+from meshcache.engine.replication.terms import Terms
 from meshcache.engine.roles import HeldRole
+from meshcache.engine.tasks import Task
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.sets import (
@@ -213,21 +213,21 @@ class BackupPlan:
         for store in sorted(running | listed):
             host_id, row = host_id_of(store), table.find_row(store)
             if store not in running and host_id not in self._peers.host_ids:
-                self._skip_later(store, partial(self._unlist, store))
+                self._context.run(self._unlist(store))
             elif host_id in known:
                 self.backups[host_id] = known[host_id]
                 if row is not None and row.is_dead:
-                    self._skip_later(store, lambda _is_skipped: None)
+                    self._context.run(self._skip_later(store))
             elif row is not None:
                 flow = FlowControl(self._context, self._bandwidth)
                 new = BackupHost(host_id, table, row, len(self._store.segments), flow)
                 self.backups[host_id] = new
                 self._resume(new, listing)
 
-    def _skip_later(self, store: int, done: Done) -> None:
+    def _skip_later(self, store: int) -> Task[bool]:
         """Skip a host after this poll: a skip can finish at once, and then polls."""
-        context = self._context
-        context.timers.at(context.now, lambda _now: self._terms.skip(store, done))
+        yield 0.0
+        return (yield from self._terms.skip(store))
 
     def _resume(self, backup: BackupHost, listing: Listing) -> None:
         """Take over the backups that a sibling has listed for a host."""
@@ -243,8 +243,9 @@ class BackupPlan:
         if backup.row.lag:
             backup.forget(backup.offered.copy())
 
-    def _unlist(self, store: int, is_skipped: bool) -> None:  # noqa: FBT001
+    def _unlist(self, store: int) -> Task[None]:
         """Forget the backups on a host that is gone, once every host knows that."""
+        is_skipped = yield from self._skip_later(store)
         table = self._store.backups
         row = table.find_row(store)
         if is_skipped and row is not None and host_id_of(store) not in self.backups:
