@@ -11,6 +11,7 @@ from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import list_leavers
+from meshcache.engine.tasks import Task
 from meshcache.hashing import PARTITIONS
 from meshcache.model import store_of
 from meshcache.store.recovery.invalidator import advance_clock
@@ -61,26 +62,21 @@ def serve_invalidations(
     peers: Peers,
     route: Route,
     message: Incoming,
-) -> None:
+) -> Task[None]:
     """Apply and log a peer's records, and then reply."""
-
-    def reply(_none: None) -> None:
-        if not isinstance(message, ApplyBroadcast):
-            _acknowledge(context, manager, route, message.rid, message.store)
-            return
-        leavers = list_leavers(manager.outbox, peers.list_holders())
-        draining = tuple(store_of(host_id) for host_id in leavers)
-        version = manager.store.new_version(context.wall_ns)
-        listed = manager.ownership.hosts()
-        context.reply(
-            route, BroadcastApplied(message.rid, version, (*listed,), draining)
-        )
-
     is_late = message.delivery in {Delivery.BACKLOG, Delivery.BACKLOG_END}
     if is_late or isinstance(message, ApplyBacklog):
-        context.run(_apply_backlog(context, manager, message), reply)
+        yield from _apply_backlog(context, manager, message)
     else:
-        context.run(_apply_live(context, manager, message), reply)
+        yield from _apply_live(context, manager, message)
+    if not isinstance(message, ApplyBroadcast):
+        _acknowledge(context, manager, route, message.rid, message.store)
+        return
+    leavers = list_leavers(manager.outbox, peers.list_holders())
+    draining = tuple(store_of(host_id) for host_id in leavers)
+    version = manager.store.new_version(context.wall_ns)
+    listed = manager.ownership.hosts()
+    context.reply(route, BroadcastApplied(message.rid, version, (*listed,), draining))
 
 
 def _apply_live(
