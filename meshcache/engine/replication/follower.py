@@ -14,7 +14,6 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.liveness import extend_if_busy
 from meshcache.engine.cluster.peers import Peer
@@ -22,13 +21,14 @@ from meshcache.engine.cluster.queues import Queue
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import Keeper, PartitionManager
 from meshcache.engine.roles import HeldRole
+from meshcache.engine.tasks import Task
 from meshcache.store.backups import BackupState
 from meshcache.store.displaced import count_evictions, record_displaced
 from meshcache.store.partitions import State, encode_words, pack, split_by_segment
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.store.stream import COLD_PASS, PASS_SHIFT, apply_blocks
 from meshcache.wire.blocks import LOGGED
-from meshcache.wire.messages import Data, PartitionsTaken
+from meshcache.wire.messages import PartitionsTaken
 from meshcache.wire.replication import (
     SNAPSHOT_DONE,
     ReadStream,
@@ -167,9 +167,11 @@ class Follower(ABC):
             if self._peer is None or not self.is_mover():
                 self._close(lane)
             elif index < ACTIVE_LANES and (allowed or lane.has_snapshot):
-                self._request(self._peer, lane, allowed, is_limited=not is_draining)
+                context.run(
+                    self._read(self._peer, lane, allowed, is_limited=not is_draining)
+                )
             elif self._is_log_due(lane):
-                self._request(self._peer, lane, 0, is_limited=False)
+                context.run(self._read(self._peer, lane, 0, is_limited=False))
         self._report_remaining()
         if self.lanes and not self._is_polling:
             self._is_polling = True
@@ -198,42 +200,43 @@ class Follower(ABC):
             self._bandwidth.incoming_bytes, 2**63
         )
 
-    def _request(self, peer: Peer, lane: Lane, size: int, *, is_limited: bool) -> None:
+    def _read(
+        self, peer: Peer, lane: Lane, size: int, *, is_limited: bool
+    ) -> Task[None]:
+        """Fetch and apply a lane's next batch, with *size* bytes of its snapshot."""
         lane.busy, lane.asked_at = True, self._context.now
         lane.bits = lane.bits or pack(lane.partitions)
+        request = partial(self._build_request, lane, size)
+        data = yield from self._calls.ask(
+            peer, request, avoided_too=True, queue=Queue.PARTITIONS
+        )
+        if not isinstance(data, StreamData):
+            self._flow.record_round_trip(lane.asked_at, 0)
+            self._peer = self._peers.choose(self.host_id, avoid=peer)
+            self._retry(lane)
+            return
+        received = sum(map(len, data.blocks))
+        self._flow.record_round_trip(lane.asked_at, received, is_busy=peer.is_busy)
+        self._flow.charge(received if is_limited else 0)
+        yield from self._receive(lane, data)
 
-        def build(rid: int, epoch: int) -> Data:
-            lane.asked_at = self._context.now
-            return ReadStream(
-                rid,
-                epoch,
-                self._store.shared.host,
-                lane.bits,
-                lane.cursor,
-                follow=lane.state is not State.ARRIVING,
-                max_bytes=self._flow.batch_bytes,
-                snapshot_bytes=size,
-                max_value=self._context.config.max_value_bytes,
-                release=pack(lane.release) if lane.release else b"",
-                tokens=encode_words(lane.release.values()),
-            )
-
-        def on_reply(data: Answer | Loss) -> None:
-            if not isinstance(data, StreamData):
-                self._flow.record_round_trip(lane.asked_at, 0)
-                self._peer = self._peers.choose(self.host_id, avoid=peer)
-                self._retry(lane)
-                return
-            received = sum(map(len, data.blocks))
-            self._flow.record_round_trip(lane.asked_at, received, is_busy=peer.is_busy)
-            self._flow.charge(received if is_limited else 0)
-            self._receive(lane, data)
-
-        self._calls.request(
-            peer, build, on_reply, avoided_too=True, queue=Queue.PARTITIONS
+    def _build_request(self, lane: Lane, size: int, rid: int, epoch: int) -> ReadStream:
+        lane.asked_at = self._context.now
+        return ReadStream(
+            rid,
+            epoch,
+            self._store.shared.host,
+            lane.bits,
+            lane.cursor,
+            follow=lane.state is not State.ARRIVING,
+            max_bytes=self._flow.batch_bytes,
+            snapshot_bytes=size,
+            max_value=self._context.config.max_value_bytes,
+            release=pack(lane.release) if lane.release else b"",
+            tokens=encode_words(lane.release.values()),
         )
 
-    def _receive(self, lane: Lane, data: StreamData) -> None:
+    def _receive(self, lane: Lane, data: StreamData) -> Task[None]:
         if not data.cursor.log_id or not self.is_mover():
             self._close(lane)
             return
@@ -244,19 +247,18 @@ class Follower(ABC):
                 lane.remove(partitions)
                 self.lanes.append(Lane(partitions, lane.state))
             self._lane_bytes = data.remaining
-
-        def on_applied(_none: None) -> None:
-            lane.cursor, lane.caught_up = data.cursor, data.caught_up
-            if lane.is_hot_only and lane.priority >= COLD_PASS:
-                lane.cursor = lane.cursor._replace(scan=SNAPSHOT_DONE)
-            lane.busy, lane.remaining, lane.failures = False, data.remaining, []
-            if not lane.partitions:
-                self._close(lane)
-            self.advance()
-
-        self._context.run(
-            self.apply(lane, data), on_applied, partial(self._retry, lane)
-        )
+        try:
+            yield from self.apply(lane, data)
+        except LockUnavailable:
+            self._retry(lane)
+            return
+        lane.cursor, lane.caught_up = data.cursor, data.caught_up
+        if lane.is_hot_only and lane.priority >= COLD_PASS:
+            lane.cursor = lane.cursor._replace(scan=SNAPSHOT_DONE)
+        lane.busy, lane.remaining, lane.failures = False, data.remaining, []
+        if not lane.partitions:
+            self._close(lane)
+        self.advance()
 
     def _retry(self, lane: Lane) -> None:
         now, failures = self._context.now, lane.failures
