@@ -23,6 +23,7 @@ from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
+from meshcache.engine.tasks import Task
 from meshcache.model import host_id_of
 from meshcache.store.backups import Rejoin
 from meshcache.store.store import StoreSteps
@@ -79,35 +80,24 @@ class Returns:
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )
-            self._tell(store, request, self._context.now + REUNION_TIMEOUT)
+            self._context.run(self._tell(store, request))
 
-    def _tell(
-        self,
-        store: int,
-        request: partial[HostReplaced],
-        until: float,
-        _now: float = 0.0,
-    ) -> None:
-        context, peer = self._context, self._cluster.peers.choose(host_id_of(store))
-
-        def on_answer(answer: Answer | Loss) -> None:
+    def _tell(self, store: int, request: partial[HostReplaced]) -> Task[None]:
+        context, cluster = self._context, self._cluster
+        until = context.now + REUNION_TIMEOUT
+        while True:
+            answer: Answer | Loss = Loss.GONE
+            if peer := cluster.peers.choose(host_id_of(store)):
+                answer = yield from cluster.calls.ask(peer, request, avoided_too=True)
             if (row := self._manager.store.backups.find_row(store)) is None:
                 return
             is_late = context.now >= until
             if isinstance(answer, Acknowledged) or (
-                is_late
-                and self._cluster.fences.read_state(row) is not FenceState.RETURNING
+                is_late and cluster.fences.read_state(row) is not FenceState.RETURNING
             ):
                 end_return(row)
-            else:
-                delay = LATE_RETRY_DELAY if is_late else RETRY_DELAY
-                retry = partial(self._tell, store, request, until)
-                context.timers.at(context.now + delay, retry)
-
-        if peer is None:
-            on_answer(Loss.GONE)
-        else:
-            self._cluster.calls.request(peer, request, on_answer, avoided_too=True)
+                return
+            yield LATE_RETRY_DELAY if is_late else RETRY_DELAY
 
     def _find_separation(self, message: HostReplaced) -> int:
         """Return the version from which this host has served alone; 0 if it has not."""
@@ -121,17 +111,9 @@ class Returns:
         yield from self._arrivals.end_cut_short(message.version)
         return (yield from self._manager.make_dormant(message.version, alone_since))
 
-    def _stop_serving(self, route: Route, message: HostReplaced) -> None:
+    def _stop_serving(self, route: Route, message: HostReplaced) -> Task[None]:
         context, manager, peers = self._context, self._manager, self._cluster.peers
         refusal = Refused(message.rid, Reason.TIMED_OUT)
-
-        def done(dormant: list[int]) -> None:
-            # A partition that was arriving can become dormant only when it has.
-            is_left = manager.ownership.review().arriving
-            context.reply(route, refusal if is_left else Acknowledged(message.rid))
-            if dormant:
-                self._cluster.hosts.reconcile()
-
         # 1. The sender replaced this host, and promoted its backups.
         # 2. This host returns, and still lists those backups.
         # 3. The partitions that the sender releases would pass for them.
@@ -150,6 +132,11 @@ class Returns:
             listed = manager.ownership.hosts().keys()
             for store in {s for s, _ in manager.store.backups.list_backups()} - listed:
                 manager.forget_backups_on(store, message.version)
-            context.run(self._make_dormant(message), done)
+            dormant = yield from self._make_dormant(message)
+            # A partition that was arriving can become dormant only when it has.
+            is_left = manager.ownership.review().arriving
+            context.reply(route, refusal if is_left else Acknowledged(message.rid))
+            if dormant:
+                self._cluster.hosts.reconcile()
         else:
             context.reply(route, Acknowledged(message.rid))
