@@ -17,14 +17,12 @@ is a witness. So a host whose callers write steadily never has to ask.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from itertools import chain, filterfalse, islice, zip_longest
 from typing import Final, final
 
 from meshcache.config.timers import CONFIRMATION_SECONDS
 from meshcache.engine import ops
-from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
@@ -32,6 +30,7 @@ from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import digest_stores
 from meshcache.engine.replication.merging import has_reunited
+from meshcache.engine.tasks import Future, Task, wait_for_any
 from meshcache.model import State, host_id_of
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -60,7 +59,7 @@ class Witnesses:
         self._store = manager.store
         self._ownership = manager.ownership
         self._cluster = cluster
-        self._waiting: list[Callable[[], None]] = []
+        self._search: Future[None] | None = None
         self._renews_until: float | None = None
         self._is_overdue = False
         cluster.hosts.losing.connect(self._record_loss)
@@ -113,81 +112,65 @@ class Witnesses:
             table.unconfirmed_loss, table.witnessed_until_ms = store, 0
 
     def _confirm_loss(self) -> None:
-        if self._store.backups.unconfirmed_loss and not (
-            self._waiting or self.has_lost_all
-        ):
-            self._find(lambda: None)
+        if self._store.backups.unconfirmed_loss and not self.has_lost_all:
+            self._begin_search()
 
-    def _find_for_caller(self, ticket: ops.Ticket, op: ops.FindWitness) -> None:
+    def _find_for_caller(self, ticket: ops.Ticket, op: ops.FindWitness) -> Task[None]:
         context = self._context
         if op.seconds:
             if self._renews_until is None:
                 context.timers.at(context.now + RENEWAL_INTERVAL, self._renew)
             until = context.now + min(op.seconds, context.config.outage_timeout)
             self._renews_until = max(until, self._renews_until or until)
-        self._find(partial(context.complete, ticket, ops.Done()))
+        yield from self._begin_search().wait()
+        context.complete(ticket, ops.Done())
 
     def _renew(self, now: float) -> None:
         if self._renews_until is None or now >= self._renews_until:
             self._renews_until = None
             return
         self._context.timers.at(now + RENEWAL_INTERVAL, self._renew)
-        if not self._waiting:
-            self._find(lambda: None)
+        self._begin_search()
 
-    def _find(self, done: Callable[[], None]) -> None:
-        """Extend `witnessed_until_ms` if a witness allows it, and then call *done*."""
-        self._waiting.append(done)
-        if len(self._waiting) > 1:
-            return
-        context, table, waiting = self._context, self._store.backups, self._waiting
-        until_ms = int((context.now + CONFIRMATION_SECONDS) * 1000)
+    def _begin_search(self) -> Future[None]:
+        """Return the end of the running search for a witness, or of a new one."""
+        if self._search is None or self._search.is_done:
+            self._search = Future()
+            self._context.run(self._find(), self._search.set)
+        return self._search
+
+    def _find(self) -> Task[None]:
+        """Extend `witnessed_until_ms` if a witness allows it."""
+        table = self._store.backups
+        until_ms = int((self._context.now + CONFIRMATION_SECONDS) * 1000)
         hosts, loss = self._ownership.hosts().keys(), table.unconfirmed_loss
         self._time_isolation()
         is_needed = self._ownership.needs_witness and not self.serves_alone
         asked = self._choose_witnesses() if is_needed else []
-
-        def finish(*, is_confirmed: bool) -> None:
-            if is_confirmed and table.unconfirmed_loss in {0, loss}:
-                table.witnessed_until_ms = max(table.witnessed_until_ms, until_ms)
-                # Without a witness the loss stays unconfirmed, for a later merge.
-                if loss and asked and hosts == self._ownership.hosts().keys():
-                    table.unconfirmed_loss = 0
-            self._waiting = []
-            for each in waiting:
-                each()
-
+        is_confirmed = not is_needed
         if asked:
-            self._ask_in_turn(asked, digest_stores(hosts) if loss else 0, finish)
-        else:
-            finish(is_confirmed=not is_needed)
+            digest = digest_stores(hosts) if loss else 0
+            is_confirmed = yield from self._ask_in_turn(asked, digest)
+        if is_confirmed and table.unconfirmed_loss in {0, loss}:
+            table.witnessed_until_ms = max(table.witnessed_until_ms, until_ms)
+            # Without a witness the loss stays unconfirmed, for a later merge.
+            if loss and asked and hosts == self._ownership.hosts().keys():
+                table.unconfirmed_loss = 0
 
-    def _ask_in_turn(
-        self, peers: list[Peer], digest: int, finish: Callable[..., None]
-    ) -> None:
+    def _ask_in_turn(self, peers: list[Peer], digest: int) -> Task[bool]:
         """Ask one witness, and the others if it is late or refuses."""
-        context, waiting = self._context, self._waiting
-        left, unasked = len(peers), iter(peers)
-        request = partial(AskWitness, store=context.me.store, hosts=digest)
+        context = self._context
+        first = context.start(self._ask(peers[0], digest))
+        yield from context.wait_at_most(HEAD_START, first, lambda: not first.is_done)
+        if first.is_true:
+            return True
+        others = [context.start(self._ask(peer, digest)) for peer in peers[1:]]
+        return (yield from wait_for_any([first, *others]))
 
-        def is_open() -> bool:
-            return self._waiting is waiting
-
-        def on_answer(answer: Answer | Loss) -> None:
-            nonlocal left
-            left, is_confirmed = left - 1, isinstance(answer, Acknowledged)
-            if is_open() and (is_confirmed or not left):
-                finish(is_confirmed=is_confirmed)
-            ask(MAX_ASKED)
-
-        def ask(count: int) -> None:
-            for peer in islice(unasked, count if is_open() else 0):
-                self._cluster.calls.request(peer, request, on_answer, may_be_slow=True)
-
-        context.timers.at(
-            context.now + HEAD_START, lambda _now: ask(MAX_ASKED), is_open
-        )
-        ask(1)
+    def _ask(self, peer: Peer, digest: int) -> Task[bool]:
+        request = partial(AskWitness, store=self._context.me.store, hosts=digest)
+        answer = yield from self._cluster.calls.ask(peer, request, may_be_slow=True)
+        return isinstance(answer, Acknowledged)
 
     def _choose_witnesses(self) -> list[Peer]:
         """Return a few nodes of other hosts, and of as many hosts as possible."""
