@@ -8,6 +8,7 @@ owner with a one-way message.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, final
 
 from meshcache.codec.failure import STALLED_FAILURE, Failure, encode_failure
@@ -15,8 +16,10 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import EndLoad
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.tasks import Task
 from meshcache.hashing import key_hash
 from meshcache.model import host_id_of
+from meshcache.store.access import LockUnavailable
 from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import ABANDONED, FAILED, VALUE, encode_outcome
 from meshcache.store.remote_leases import expire_lease
@@ -47,18 +50,20 @@ class LeaseReleases:
         """End a lease in this host's store, or notify the host that granted it."""
         if load.store != self._context.me.store:
             self._notify_owner(load)
-        elif load.value is None:
-            failure = load.failure
-            self._finish(
-                load,
-                encode_outcome(FAILED, load.key, encode_failure(failure))
-                if failure
-                else ABANDONED,
-            )
-        elif len(load.value) > self._context.config.max_value_bytes:
-            self._finish(load._replace(value=None, ttl_ms=0), UNSHARED)
+            return
+        outcome: bytes | None
+        if (
+            load.value is not None
+            and len(load.value) > self._context.config.max_value_bytes
+        ):
+            load, outcome = load._replace(value=None, ttl_ms=0), UNSHARED
+        elif load.value is not None:
+            outcome = encode_outcome(VALUE, load.key, load.value)
+        elif load.failure:
+            outcome = encode_outcome(FAILED, load.key, encode_failure(load.failure))
         else:
-            self._finish(load, encode_outcome(VALUE, load.key, load.value))
+            outcome = ABANDONED
+        self._context.run(self._finish(load, outcome))
 
     def receive(self, message: LeaseSet | LeaseRelease) -> None:
         """End the lease of a caller on another host."""
@@ -93,20 +98,20 @@ class LeaseReleases:
         else:
             self._context.send(peer.member, LeaseSet(*lease, load.value, load.ttl_ms))
 
-    def _finish(self, load: EndLoad, outcome: bytes | None) -> None:
+    def _finish(self, load: EndLoad, outcome: bytes | None) -> Task[None]:
         context = self._context
         if not -1 <= load.lease.row < ROWS:
             return  # A peer sent an invalid lease.
         deadline = context.now + context.config.load_timeout
         expires = context.expires(load.ttl_ms) if load.ttl_ms else 0.0
-
-        def attempt(_now: float) -> None:
-            entry = load.key, load.hashed, load.value, expires
-            steps = self._store.finish(load.lease, *entry, *context.clock, outcome)
-            context.run(steps, lambda _code: self._on_end(), retry_later)
-
-        def retry_later() -> None:
-            if context.now < deadline:
-                context.timers.at(context.now + LOCKED_RETRY_DELAY, attempt)
-
-        attempt(context.now)
+        entry = load.key, load.hashed, load.value, expires
+        while True:
+            with suppress(LockUnavailable):
+                yield from self._store.finish(
+                    load.lease, *entry, *context.clock, outcome
+                )
+                break
+            if context.now >= deadline:
+                return
+            yield LOCKED_RETRY_DELAY
+        self._on_end()
