@@ -5,25 +5,19 @@ A report is built outside the engine. Requests that arrive meanwhile share it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import Final, TypeAlias, final
+from typing import Final, final
 
-from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.engine.effects import MakeReport
-from meshcache.engine.ops import Reports, Ticket
-from meshcache.engine.tasks import Gather
-from meshcache.model import NodeId
+from meshcache.engine.ops import GetReports, ReportMade, Reports, Ticket
+from meshcache.engine.tasks import Future, Task
 from meshcache.wire.messages import GetReport, Reason, Refused, Report
 from meshcache.wire.outgoing import Route
 
 MAX_WAITERS: Final = 64
 """Requests that may wait for one report; more are refused."""
-
-_Found: TypeAlias = tuple[NodeId, bytes] | None
 
 
 @final
@@ -34,55 +28,45 @@ class ReportCollector:
         self._context = context
         self._peers = cluster.peers
         self._calls = cluster.calls
-        self._waiters: list[Callable[[bytes], None]] = []
+        self._report = Future[bytes]()
+        self._waiters = 0
         self._deadline = 0.0
 
-    def collect(self, ticket: Ticket) -> None:
+    def collect(self, ticket: Ticket, _op: GetReports) -> Task[None]:
         """Request a report from every live node. Silent nodes are left out."""
-        peers = list(self._peers)
+        context, peers = self._context, [*self._peers]
+        nodes = context.me.node_id, *(peer.member.node_id for peer in peers)
+        bodies = yield from context.run_all([self._make(), *map(self._ask, peers)])
+        pairs = zip(nodes, bodies, strict=True)
+        found = tuple((node, body) for node, body in pairs if body is not None)
+        context.complete(ticket, Reports(found))
 
-        def done(found: tuple[_Found, ...]) -> None:
-            self._context.complete(ticket, Reports(tuple(filter(None, found))))
-
-        gather: Gather[_Found] = Gather(1 + len(peers), None, done)
+    def _ask(self, peer: Peer) -> Task[bytes | None]:
         # A slow report must not mark its node as silent: it may still serve reads.
-        for index, peer in enumerate(peers, 1):
-            record = partial(_record_reply, gather, index, peer)
-            self._calls.request(peer, GetReport, record, may_be_slow=True)
-        me = self._context.me.node_id
-        if not self._add_waiter(lambda body: gather.put(0, (me, body))):
-            gather.put(0, None)
+        answer = yield from self._calls.ask(peer, GetReport, may_be_slow=True)
+        return answer.body if isinstance(answer, Report) else None
 
-    def serve(self, route: Route, message: GetReport) -> None:
+    def serve(self, route: Route, message: GetReport) -> Task[None]:
         """Reply with this node's report when it is ready."""
-        if not self._add_waiter(
-            lambda body: self._context.reply(route, Report(message.rid, body))
-        ):
+        if (body := (yield from self._make())) is None:
             self._context.reply(route, Refused(message.rid, Reason.OVERLOADED))
+        else:
+            self._context.reply(route, Report(message.rid, body))
 
-    def on_report_made(self, body: bytes) -> None:
+    def on_report_made(self, _ticket: Ticket, op: ReportMade) -> None:
         """Pass a finished report to all waiting requests."""
-        waiters, self._waiters = self._waiters, []
-        for callback in waiters:
-            callback(body)
+        self._waiters = 0
+        self._report.set(op.body)
 
-    def _add_waiter(self, callback: Callable[[bytes], None]) -> bool:
-        """Register a callback for the next report; False if too many are waiting."""
+    def _make(self) -> Task[bytes | None]:
+        """Return this node's next report; None if too many are waiting for it."""
         now = self._context.now
-        if now >= self._deadline:
-            # The previous report never arrived, and its requests have timed out.
-            self._waiters.clear()
-        if len(self._waiters) >= MAX_WAITERS:
-            return False
-        if not self._waiters:
+        # After the deadline, the requests for the previous report have timed out.
+        if not self._waiters or now >= self._deadline:
+            self._report, self._waiters = Future(), 0
             self._deadline = now + self._context.config.request_timeout
             self._context.out.append(MakeReport())
-        self._waiters.append(callback)
-        return True
-
-
-def _record_reply(
-    gather: Gather[_Found], index: int, peer: Peer, answer: Answer | Loss
-) -> None:
-    body = answer.body if isinstance(answer, Report) else None
-    gather.put(index, None if body is None else (peer.member.node_id, body))
+        if self._waiters >= MAX_WAITERS:
+            return None
+        self._waiters += 1
+        return (yield from self._report.wait())

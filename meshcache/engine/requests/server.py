@@ -74,10 +74,8 @@ class RequestServer:
         dispatch.on_message(LeaseSet, lambda _, m: loads.leases.receive(m))
         dispatch.on_message(LeaseRelease, lambda _, m: loads.leases.receive(m))
         dispatch.on_operation(ops.FindKeys, partial(request_listing, context, cluster))
-        dispatch.on_operation(ops.GetReports, lambda ticket, _: reports.collect(ticket))
-        dispatch.on_operation(
-            ops.ReportMade, lambda _, op: reports.on_report_made(op.body)
-        )
+        dispatch.on_operation(ops.GetReports, reports.collect)
+        dispatch.on_operation(ops.ReportMade, reports.on_report_made)
         dispatch.on_operation(ops.EndLoad, lambda _, op: loads.leases.end(op))
         dispatch.on_operation(ops.RunEnded, lambda _, op: loads.on_run_ended(op))
         dispatch.on_operation(ops.Register, lambda _, op: loads.register(op))
