@@ -44,7 +44,7 @@ TURN_PAUSE: Final = 0.0001
 class Backfill(Follower):
     """The partitions that are arriving from one host. Confined to the I/O thread.
 
-    *backfills* is a live view of all that are in progress. *on_finished* is called when
+    *backfills* is a live view of all that are in progress. *on_finished* is run when
     nothing more will arrive. *on_rejected* gets the versions of the entries that were
     not merged, which the source must not keep as a backup.
     """
@@ -57,7 +57,7 @@ class Backfill(Follower):
         host_id: bytes,
         *,
         backfills: Iterable[Backfill],
-        on_finished: Callable[[], None],
+        on_finished: Callable[[], Task[None]],
         on_rejected: Callable[[dict[bytes, int]], object],
         role: HeldRole,
         bandwidth: Bandwidth,
@@ -121,7 +121,7 @@ class Backfill(Follower):
         """Finish after the last lane. Whatever has arrived is kept."""
         self.failed.update(lane.partitions)
         if not self.lanes:
-            self._on_finished()
+            self._context.run(self._on_finished())
 
     def confirm_backed_up(self, partitions: Collection[int]) -> Task[None]:
         """Let the source drop partitions, once their backups have the merged entries.

@@ -21,7 +21,7 @@ from meshcache.engine.cluster.fences import FenceState, begin_return, end_return
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.replication.arrivals import Arrivals
+from meshcache.engine.replication.backfills import Backfills
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.engine.tasks import Task
 from meshcache.model import host_id_of
@@ -46,9 +46,9 @@ class Returns:
         manager: PartitionManager,
         cluster: Cluster,
         dispatch: Dispatch,
-        arrivals: Arrivals,
+        backfills: Backfills,
     ) -> None:
-        self._arrivals = arrivals
+        self._backfills = backfills
         self._context = context
         self._manager = manager
         self._cluster = cluster
@@ -108,7 +108,7 @@ class Returns:
 
     def _make_dormant(self, message: HostReplaced) -> StoreSteps[list[int]]:
         alone_since = self._find_separation(message)
-        yield from self._arrivals.end_cut_short(message.version)
+        yield from self._backfills.end_cut_short(message.version)
         return (yield from self._manager.make_dormant(message.version, alone_since))
 
     def _stop_serving(self, route: Route, message: HostReplaced) -> Task[None]:
