@@ -38,7 +38,7 @@ class BrokenArrivals:
     """The arrivals that were cut short. Confined to the I/O thread.
 
     Attributes:
-        restorable: the entries that their merge has discarded, and the next may restore.
+        restorable: what their merge has discarded, and the next one may restore.
     """
 
     def __init__(

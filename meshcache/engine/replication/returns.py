@@ -26,7 +26,6 @@ from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.engine.tasks import Task
 from meshcache.model import host_id_of
 from meshcache.store.backups import Rejoin
-from meshcache.store.store import StoreSteps
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -106,7 +105,7 @@ class Returns:
             since = min(since, loss.lost_version)
         return since if store.has_versions_above(since) else 0
 
-    def _make_dormant(self, message: HostReplaced) -> StoreSteps[list[int]]:
+    def _make_dormant(self, message: HostReplaced) -> Task[list[int]]:
         alone_since = self._find_separation(message)
         yield from self._backfills.end_cut_short(message.version)
         return (yield from self._manager.make_dormant(message.version, alone_since))
