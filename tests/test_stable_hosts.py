@@ -9,11 +9,11 @@ import pytest
 
 from meshcache.config.timers import THROTTLED_SECONDS
 from meshcache.engine.cluster import stability
-from meshcache.engine.replication.backup_sender import BackupSender
-from meshcache.engine.replication.witnesses import Witnesses
 from meshcache.operations.remote import backups
 from meshcache.transport.connections import MAX_SMALL_BYTES, Connections
+from meshcache.wire.replication import AskWitness
 from meshcache.wire.requests import REPLICATE
+from tests.engine.stalls import stall_calls, stop_backups
 from tests.test_replicas import find_roles, read_replica
 
 pytestmark = pytest.mark.slow
@@ -59,7 +59,7 @@ def roles(hosts, name, until, monkeypatch):
     _, hashed = region.locate_key(runtime := region.bind(), "key")
     # Just after a handover, any host may have a copy, which takes the general route.
     until(lambda: not runtime.store.readers.find_holders(hashed, monotonic()))
-    monkeypatch.setattr(BackupSender, "_advance", lambda *_: None)
+    stop_backups(monkeypatch)
     return found
 
 
@@ -80,7 +80,7 @@ def test_the_caller_brings_its_value_to_the_backup(roles, name, until, write, wr
 def test_the_reply_of_the_backup_stands_for_a_witness(roles, name, monkeypatch, write):
     cache, table = roles["owner"].cache(name), get_table(roles["owner"])
     monkeypatch.setattr(backups, "CONFIRMATION_SECONDS", 3600)
-    monkeypatch.setattr(Witnesses, "_find", lambda _self, done: done())
+    stall_calls(monkeypatch, AskWitness)
     # Nobody is asked, so the first count needs an earlier confirmation.
     table.witnessed_until_ms = first = int(1000 * (monotonic() + 60))
     try:

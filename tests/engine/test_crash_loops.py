@@ -10,6 +10,7 @@ from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.source import StreamSource
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
+from tests.engine.stalls import stop_backups, stop_takeovers
 from tests.engine.sweep import LOW_RATE, Scene
 from tests.engine.test_returns import IS_LONG, NEW, VICTIM, drain, slow_down
 
@@ -34,8 +35,8 @@ def start(scene, host=VICTIM, workers=1, jitter=0.02):
 def age_histories(scene):
     """Make some histories say that any key was written, as after many writes."""
     for seat in scene.simulator.running():
-        manager = seat.machine._manager
-        version = manager.store.new_version(seat.machine._context.wall_ns)
+        manager = seat.machine.manager
+        version = manager.store.new_version(seat.machine.context.wall_ns)
         for partition in range(0, PARTITIONS, 4):
             if manager.store.shared.get_state(partition) is State.HELD:
                 manager.recovery.lineage.reset(partition, version)
@@ -53,7 +54,7 @@ def await_arrival(scene):
 
 def kill_mover(scene):
     seats = (seat for seat in scene.simulator.running() if seat.host == VICTIM)
-    mover = max(seats, key=lambda s: s.machine._replication.arrivals._role.is_held)
+    mover = max(seats, key=lambda s: s.machine.replication.mover_role.is_held)
     scene.simulator.crash(mover.index)
 
 
@@ -108,7 +109,7 @@ def test_a_host_that_began_to_stop_before_a_restart_backs_up_its_handover(
     drain(scene, "host-1")
     scene.work(1.0, LOW_RATE)
     stopping = scene.simulator.seats[scene.mesh.node_on("host-1")].machine
-    monkeypatch.setattr(stopping._replication.backups, "_advance", lambda _: None)
+    stop_backups(monkeypatch, stopping)
     start(scene)
 
     for _ in range(400):
@@ -126,7 +127,7 @@ def test_a_host_that_restarts_only_to_stop_can_crash_in_its_handover(
     crash(scene)
     with monkeypatch.context() as patch:
         patch.setattr(StreamSource, "_read", lambda *_: (yield 60.0))
-        scene.mesh.add_worker(VICTIM).machine._replication.arrivals._claiming = True
+        stop_takeovers(monkeypatch, scene.mesh.add_worker(VICTIM).machine)
         scene.work(1.0, LOW_RATE)
         drain(scene, VICTIM)
         scene.simulator.advance_until(
@@ -150,7 +151,7 @@ def test_a_restart_does_not_make_a_backup_current_that_has_missed_writes(world):
     discarded = {
         seat.host
         for seat in scene.simulator.running()
-        if seat.machine._context.counters.backups_discarded
+        if seat.machine.context.counters.backups_discarded
     }
     assert discarded == {"host-1"}
 

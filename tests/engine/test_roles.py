@@ -13,13 +13,13 @@ from meshcache.wire.replication import AssignBackups
 def make_leases(mesh, role):
     engines = [seat.machine for seat in mesh.simulator.seats]
     return [
-        HeldRole(e._context, e._manager.store.shared, e._cluster, role) for e in engines
+        HeldRole(e.context, e.manager.store.shared, e.cluster, role) for e in engines
     ]
 
 
 def find_sender(mesh, host):
     seats = [seat for seat in mesh.simulator.running() if seat.host == host]
-    (sender,) = (s for s in seats if s.machine._replication.backups._role.is_held)
+    (sender,) = (s for s in seats if s.machine.replication.sender_role.is_held)
     return sender
 
 
@@ -28,8 +28,8 @@ def hand_to_sibling(mesh, host):
     former = find_sender(mesh, host)
     (seat,) = (s for s in mesh.simulator.running() if s.host == host and s != former)
     mesh.places[host].store.shared.write_role(Role.BACKUP, 0, 0.0)
-    seat.machine._context.advance(mesh.simulator.now + seat.clock)
-    seat.machine._replication.backups.poll()
+    seat.machine.context.advance(mesh.simulator.now + seat.clock)
+    seat.machine.replication.backups.poll()
 
 
 def read_backup(mesh, key):
@@ -151,7 +151,7 @@ def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
             )
 
     monkeypatch.setattr(BackupHost, step, stall_once)
-    for backup in former.machine._replication.backups._plan.backups.values():
+    for backup in former.machine.replication.backups.plan.backups.values():
         backup.require_assignment()
     mesh.simulator.advance(5.0)
 

@@ -268,7 +268,7 @@ class Worker:
     def take_census(self):
         """Return the missing untouched keys and all owners, and store those keys."""
         missing = keys = [*range(UNTOUCHED_KEYS)]
-        counters, end = self._runtime._engine._context.counters, monotonic() + 12
+        counters, end = self._runtime._engine.upstreams.counters, monotonic() + 12
         for attempt in itertools.count(1):  # A read without an answer is a miss too.
             unanswered = counters.local
             found = self._untouched.get_many(missing)

@@ -82,8 +82,8 @@ def serve_request(frame, *, compiled):
         assert (number, epoch) == (r.decode_head(frame)[1], EPOCH)
         assert len(items) <= (len(request.strings) if request else 0)
     engine.tick(now)
-    for waiter in [*engine._requests.loads._open][:-4]:
-        engine._requests.loads.cancel(*waiter)
+    for waiter in [*engine.requests.loads._open][:-4]:
+        engine.requests.loads.cancel(*waiter)
 
 
 def parse_reply(frame):

@@ -112,9 +112,9 @@ def test_a_host_is_reached_after_a_message_that_was_sent_while_it_was_gone(make_
     sent = Event()
 
     def send(engine, _now):
-        engine._context.send(other.me, KeysRead((1,)))
+        engine.context.send(other.me, KeysRead((1,)))
         sent.set()
-        return [engine._context.out.pop()]
+        return [engine.context.out.pop()]
 
     node._runtime._driver.post(send)
     assert sent.wait(60)

@@ -161,7 +161,7 @@ def test_engine_keeps_pace_with_the_versions_after_a_correction(
     with wrong_date(years):
         node = make_node()
         Cache("things", node=node).set("key", "value")
-    store, context = node._runtime.store, node._runner._engine._context
+    store, context = node._runtime.store, node._runner._engine.context
     expected = time.time() + max(0, years) * YEAR
 
     def read_versions():

@@ -32,10 +32,10 @@ def away(region: Region) -> Any:
     other = runtime.me._replace(node_id=make_node_id(b"o" * 16), store=1)
     engine = runtime._engine
     table = Table((other,), [other.host_id] * PARTITIONS)
-    engine._cluster.router.routes = Routes(
+    engine.cluster.router.routes = Routes(
         table.host_ids, table.host_ids, {other.host_id}, runtime.me.host_id
     )
-    peer = engine._cluster.peers.update(other)
+    peer = engine.cluster.peers.update(other)
     peer.clock = 0.0, 0.0
     upstream = engine.upstreams._create(peer, other.data_address)
     engine.upstreams.by_host[other.host_id] = upstream

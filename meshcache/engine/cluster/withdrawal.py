@@ -257,7 +257,7 @@ class Withdrawal:
         if timeouts and waited < timeouts * self._timeout:
             self._check_soon()
         else:
-            self._withdraw(reason)
+            self.withdraw(reason)
 
     def _report_lack_of_room(
         self, evidence: Evidence, replies: dict[Peer, Health]
@@ -274,7 +274,8 @@ class Withdrawal:
                 is_warning=True,
             )
 
-    def _withdraw(self, reason: WithdrawReason) -> None:
+    def withdraw(self, reason: WithdrawReason) -> None:
+        """Give up this host's partitions, for longer if this is a relapse."""
         context, table = self._context, self._store.backups
         if not table.withdraw_reason:
             is_relapse = context.now < table.out_until_ms / 1000 + LONGEST_ABSENCE

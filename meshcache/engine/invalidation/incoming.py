@@ -108,7 +108,7 @@ def _apply_backlog(
     missed = dict.fromkeys((r for r in message.records if r.id not in known), 0)
     dated_at = context.now
     if isinstance(message, ApplyBacklog) and _serves_nothing(context, manager):
-        dated_at = _backdate(context, manager, message)
+        dated_at = backdate(context, manager, message)
         dates = zip(message.records, message.versions, strict=False)
         missed |= {r: v for r, v in dates if r in missed and v < MAX_VERSION}
     for record, version in missed.items():
@@ -136,7 +136,7 @@ def _apply_backlog(
         yield from record_backlog_end(manager, message.store, context.now)
 
 
-def _backdate(
+def backdate(
     context: Context, manager: PartitionManager, message: ApplyBacklog
 ) -> float:
     """Return the time at which to log the records that this host has missed.

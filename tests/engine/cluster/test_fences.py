@@ -22,8 +22,8 @@ class Pair:
 
     def __init__(self, mesh, number=0):
         engine, self.mesh = mesh.simulator.seats[number].machine, mesh
-        self.context, self.fences = engine._context, engine._cluster.fences
-        self.manager = engine._replication.backups._manager
+        self.context, self.fences = engine.context, engine.cluster.fences
+        self.manager = engine.manager
         self.other = mesh.simulator.seats[1].machine.me
         self.row = self.manager.store.backups.find_row(self.other.store)
 
@@ -118,18 +118,15 @@ def test_only_an_owner_in_a_cluster_with_backups_needs_a_fence(pair):
 
 @pytest.mark.parametrize("was_replaced", [False, True])
 def test_a_third_host_is_asked_about_one_that_is_new_here(pair, was_replaced):
-    third, verdicts = Pair(pair.mesh, 2), []
+    third = Pair(pair.mesh, 2)
     assert [] == pair.fences.choose_witnesses(pair.other)
     pair.meet()
     if was_replaced:
         third.list_again()
 
     witnesses = pair.fences.choose_witnesses(pair.other)
-    pair.context.timers.at(
-        pair.context.now,
-        lambda _: pair.fences.ask_witnesses(
-            witnesses, pair.other.store, verdicts.append
-        ),
+    verdicts = pair.mesh.run_task(
+        0, pair.fences.ask_witnesses(witnesses, pair.other.store)
     )
     pair.mesh.simulator.advance(1.5)
 

@@ -6,7 +6,8 @@ import pytest
 
 from meshcache.engine.cluster.router import STEP_PAUSE
 from meshcache.model import make_node_id
-from meshcache.wire.messages import Gossip, Status, Verb
+from meshcache.wire.messages import GetTableDigest, Gossip, Status, Verb
+from tests.engine.sweep import Hold
 
 pytestmark = pytest.mark.slow
 
@@ -118,7 +119,7 @@ def test_a_clock_that_is_set_back_drops_no_write_and_no_clear(world, skew, write
 
     for value in (b"first", b"second", None, b"after the clear"):
         mesh.skew["host-1"] -= 1.0
-        mesh.simulator.seats[1].machine._context.wall_offset_ns -= 10**9
+        mesh.simulator.seats[1].machine.context.wall_offset_ns -= 10**9
         if value is None:
             mesh.do(writer, mesh.clear, "c")
         for key in keys if value else ():
@@ -309,11 +310,12 @@ def test_a_sibling_replaces_an_upstream_that_dies_while_it_is_selected(world):
     upstreams = reader.machine.upstreams
     for known in list(upstreams.by_host.values()):
         upstreams.drop_peer(known.peer)
+    pings = Hold(mesh, GetTableDigest, by="host-0")
     found = mesh.begin(reader.index, mesh.read, key)
-    mesh.simulator.advance(0.0)
-    (call,) = reader.machine._cluster.calls._by_rid.values()
-    asked = call.peer.member.node_id
-    mesh.simulator.crash(next(s.index for s in seats if s.me.node_id == asked))
+    mesh.simulator.advance_until(lambda: pings.held, within=0.02, every=0.001)
+    ((_, asked, _),) = pings.held
+    mesh.simulator.crash(asked.index)
+    pings.release()
     mesh.simulator.advance_until(lambda: bool(found), within=5.0)
 
     assert [b"value"] == found
@@ -323,11 +325,11 @@ def test_every_avoided_peer_is_probed_again(world):
     ours = world()
     ours.start(12, hosts=12)
     here, *_ = ours.simulator.running()
-    for peer in here.machine._cluster.peers:
-        peer.avoided = True
+    for peer in here.machine.cluster.peers:
+        peer.avoid()
     ours.simulator.advance(1.5)
 
-    assert [] == [peer for peer in here.machine._cluster.peers if peer.avoided]
+    assert [] == [peer for peer in here.machine.cluster.peers if peer.avoided]
 
 
 def test_a_host_dropped_by_a_sibling_is_not_listed_again_at_once(
@@ -336,7 +338,7 @@ def test_a_host_dropped_by_a_sibling_is_not_listed_again_at_once(
     mesh = world()
     mesh.start(2, hosts=2)
     mine, other = (seat.machine for seat in mesh.simulator.seats)
-    manager = mine._manager
+    manager = mine.manager
     assert [] == list(manager.update_hosts({}, {other.me.store}))
     mesh.simulator.advance(1.5)
     assert other.me.store not in manager.ownership.hosts()

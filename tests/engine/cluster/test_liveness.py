@@ -8,8 +8,8 @@ import pytest
 
 from meshcache.engine.cluster.liveness import MAX_BUSY_SECONDS
 from meshcache.engine.cluster.upstreams import VERIFY_INTERVAL
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.operations.steps import SendRequests
+from meshcache.store.stream import StreamReader
 from tests.engine.calls import KEYS, OLD, bind, call, settle, start
 from tests.engine.world import Loader
 
@@ -110,7 +110,7 @@ def test_a_task_of_a_clogged_event_loop_still_counts(world, monkeypatch):
     call(mesh, "host-0", "aset_many", dict.fromkeys(KEYS, 0))
     monkeypatch.setattr(mesh, "_start_step", resume_late)
     # The stream would bring the late values too, unless it is as slow.
-    monkeypatch.setattr(BackupSender, "_list_changed", lambda *_: [])
+    monkeypatch.setattr(StreamReader, "has_changes", lambda *_: False)
     for key in KEYS[:8]:
         delays[:] = [2.5]
         assert 1 == call(mesh, "host-0", "aincr", key)

@@ -148,7 +148,7 @@ def test_the_first_write_of_a_new_process_waits_for_its_backup(site, is_job, del
     new, sibling = site.add_worker("host-0"), site.simulator.seats[0].machine.me
     # It can ask either sibling for a skip, but knows no other host.
     for member in (sibling, site.simulator.seats[3].machine.me):
-        new.machine._cluster.peers.update(member)
+        new.machine.cluster.peers.update(member)
     site.simulator.after(delay, site.discover)
 
     site.do(new.index, bind(site, "aset", key, "new"))
@@ -226,16 +226,17 @@ def test_the_removal_of_an_engine_reaches_a_backup_while_workers_change(site, ev
         seat = site.add_worker("host-0")
         simulator.after(0.2, site.discover)
     else:
-        chosen = seat.machine._cluster.peers.choose(
+        chosen = seat.machine.cluster.peers.choose(
             simulator.seats[1].machine.me.host_id
         )
         (worker,) = (s for s in simulator.seats if s.address == chosen.member.address)
         getattr(simulator, event)(worker.index)
-    versions, done = {full: read_version(site, "host-0", full) + 1}, []
+    versions = {full: read_version(site, "host-0", full) + 1}
 
     site._apply(seat, seat.machine.tick(site._now(seat)))
-    seat.machine._replication.terms.remove_entries(versions, lambda: done.append(1))
-    site._apply(seat, seat.machine._pop_effects())
+    done = site.run_task(
+        seat.index, seat.machine.replication.terms.remove_entries(versions)
+    )
     simulator.advance_until(lambda: done, within=2.0)
 
     assert None is read_version(site, "host-1", full)
@@ -253,5 +254,5 @@ def test_a_recycled_worker_leaves_the_other_nodes_idle(site, monkeypatch):
 
     site.simulator.advance(IDLE_DELAY)
 
-    del checks[new.machine._cluster.hosts]
+    del checks[new.machine.cluster.hosts]
     assert [1] * 5 == [*checks.values()]

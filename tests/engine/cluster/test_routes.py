@@ -116,7 +116,7 @@ def test_a_redirect_to_this_host_is_followed_only_if_the_store_agrees(world):
     hashed = mesh.hash(mesh.key_on("host-1"))
     assert not mine.follow_redirect(hashed, other.me.host_id, mine.me.store)
     # As another process of this host would, which has heard of a change first.
-    mine._manager.store.shared.floors[partition_of(hashed)] = STATE_BITS[State.PRECOPY]
+    mine.manager.store.shared.floors[partition_of(hashed)] = STATE_BITS[State.PRECOPY]
 
     assert mine.follow_redirect(hashed, other.me.host_id, mine.me.store)
 

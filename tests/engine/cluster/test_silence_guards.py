@@ -11,13 +11,12 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_host_that_tries_another_reports_whether_it_is_silent(world, is_silent):
-    mesh, verdicts = start(world), []
+    mesh = start(world)
     seat, store = mesh.simulator.seats[0], mesh.places["host-2"].store.shared.host
-    silences, timers = seat.machine._cluster.silences, seat.machine._context.timers
     if is_silent:
         mesh.simulator.pause(2, 3.0)
 
-    timers.at(0.0, lambda _: silences.try_host(store, 0.25, verdicts.append))
+    verdicts = mesh.run_task(0, seat.machine.silences.try_host(store, 0.25))
     mesh.simulator.advance(2.0)
 
     assert [is_silent] == verdicts

@@ -25,8 +25,8 @@ pytestmark = pytest.mark.parametrize("kind", ["tag", "clear"])
 @pytest.fixture
 def by_engine(monkeypatch):
     """The broadcasts that engines have run."""
-    calls, start = [], BroadcastCall.start
-    monkeypatch.setattr(BroadcastCall, "start", lambda self: calls.append(start(self)))
+    calls, run = [], BroadcastCall.run
+    monkeypatch.setattr(BroadcastCall, "run", lambda c: calls.append(c) or run(c))
     return calls
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.backlog import Backlogs
-from meshcache.engine.recovery.restarts import RestartCheck
+from meshcache.engine.recovery import restarts
+from meshcache.engine.recovery.pauses import Standings
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.operations.remote import copies
 from meshcache.operations.remote.leases import try_acquire_remote
@@ -157,21 +158,28 @@ def test_a_host_that_wakes_from_a_long_pause_serves_no_replaced_value(world):
 
 
 def test_a_late_verdict_does_not_discard_what_a_sibling_has_kept(world, monkeypatch):
-    mesh, checks, decide = start(world), [], RestartCheck._decide
+    mesh = start(world)
     call(mesh, "host-0", "aset_many", OLD)
     mesh.stop_host("host-2")
     settle(mesh)
-    monkeypatch.setattr(
-        RestartCheck, "_decide", lambda *args: checks.append(args[0]) or decide(*args)
-    )
-    mesh.add_worker("host-2")
-    shared = mesh.places["host-2"].store.shared
-    mesh.simulator.advance_until(lambda: not shared.is_restarting, within=5, every=1e-4)
+    collect, askers = Standings.collect, []
 
-    # A worker that gets no replies discards the store when it gives up.
-    monkeypatch.setattr("meshcache.engine.recovery.restarts.GIVE_UP_SECONDS", 0.0)
-    decide(checks[0], None)
-    assert not mesh.simulator.seats[-1].machine.recovery.outbox.gap_at
+    def get_no_replies_at_first_worker(standings, *arguments):
+        askers.append(standings)
+        if standings is not askers[0]:
+            return (yield from collect(standings, *arguments))
+        while mesh.places["host-2"].store.shared.is_restarting:
+            yield 1e-4
+        # A worker that gets no replies discards the store when it gives up.
+        monkeypatch.setattr(restarts, "GIVE_UP_SECONDS", 0.0)
+        monkeypatch.setattr(restarts, "EARLIEST_VERDICT", 0.0)
+        return None
+
+    monkeypatch.setattr(Standings, "collect", get_no_replies_at_first_worker)
+    late = mesh.add_worker("host-2")
+    mesh.simulator.advance_until(lambda: askers, within=5, every=0.001)
+    mesh.add_worker("host-2")
     settle(mesh)
 
+    assert not late.machine.recovery.outbox.gap_at
     assert OLD == call(mesh, "host-2", "aget_many", KEYS)

@@ -11,8 +11,6 @@ import pytest
 from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
 from meshcache.engine.invalidation.incoming import apply_record
-from meshcache.engine.invalidation.replay import Replayer
-from meshcache.engine.replication.promotion import Promotions
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.operations import writes
@@ -28,6 +26,11 @@ from tests.engine.invalidation.test_outbox import (
     fill,
     key_on,
     recover,
+)
+from tests.engine.stalls import (
+    claim_without_copying,
+    stop_replaying_deletes,
+    stop_takeovers,
 )
 from tests.engine.world import Loader
 
@@ -97,9 +100,7 @@ def test_locks_survive_the_overrun_of_another_hosts_log(world):
     overrun = Invalidation(0, Scope.EVERYTHING)
     mesh.do(
         0,
-        lambda seat: apply_record(
-            seat.machine._context, seat.machine._manager, overrun
-        ),
+        lambda seat: apply_record(seat.machine.context, seat.machine.manager, overrun),
     )
     recover(mesh)
 
@@ -211,9 +212,9 @@ def test_a_queued_delete_still_hides_its_key_after_that_has_moved_here(
     mesh = world()
     mesh.start(2, hosts=2)
     name, cache = store_on_leaver(mesh)
-    monkeypatch.setattr(Replayer, "_delete_keys", lambda _: None)
+    stop_replaying_deletes(monkeypatch)
     if not is_replicated:
-        monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
+        claim_without_copying(monkeypatch)
     mesh.simulator.partition([0], [1])
     with pytest.raises(PeerUnavailable):
         mesh.do(0, lambda _: cache.adelete(name))
@@ -224,16 +225,16 @@ def test_a_queued_delete_still_hides_its_key_after_that_has_moved_here(
     assert None is mesh.do(0, lambda _: cache.aget(name))
 
 
-def test_a_tag_invalidation_waits_for_a_host_that_is_shutting_down(world):
+def test_a_tag_invalidation_waits_for_a_host_that_is_shutting_down(world, monkeypatch):
     mesh = world()
     mesh.start(2, hosts=2)
     name, cache = store_on_leaver(mesh)
     engine = mesh.simulator.seats[0].machine
-    engine._replication.arrivals._claiming = True  # It takes nothing over.
+    stop_takeovers(monkeypatch, engine)  # It takes nothing over.
     mesh.drain_host("host-1")
     mesh.simulator.advance(0.5)
-    for peer in engine._cluster.peers:  # As after a timeout.
-        engine._cluster._on_timeout(peer)
+    for peer in engine.cluster.peers:  # As after a timeout.
+        engine.cluster.calls.record_timeout(peer)
     key = full_key(b"c\0", name)[0]
     assert mesh.do(1, mesh.read, key)
     mesh.do(0, lambda _: cache.ainvalidate_tags("red"))

@@ -8,11 +8,13 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
-from meshcache.engine.invalidation.replay import Replayer
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import PARTITIONS
 from meshcache.operations import invalidations, steps
 from meshcache.operations.remote import broadcasts
+from meshcache.store.recovery.outbox import Outbox
 from tests.engine.calls import call, settle
+from tests.engine.stalls import fail_on_lock, returning
 
 pytestmark = pytest.mark.slow
 
@@ -133,7 +135,10 @@ def test_a_returning_host_keeps_what_was_stored_after_an_invalidation_that_it_mi
 )
 @pytest.mark.parametrize(
     "step",
-    [(Backlogs, "send_all"), (Replayer, "_purge_missed")],
+    [
+        (Backlogs, "send_all", returning(None)),
+        (PartitionManager, "discard", fail_on_lock),
+    ],
     ids=["sent", "purged"],
 )
 def test_no_partition_moves_before_a_slow_backlog_has_been_applied(
@@ -146,7 +151,7 @@ def test_no_partition_moves_before_a_slow_backlog_has_been_applied(
     store(mesh, "host-1", RENEWED, "new")
     shared = mesh.places["host-0"].store.shared
     with monkeypatch.context() as patch:
-        patch.setattr(*step, lambda *_: iter(()))
+        patch.setattr(*step)
         mesh.simulator.heal()
         if absence is not pause:
             mesh.find_each_other()
@@ -201,7 +206,7 @@ def test_a_host_that_is_serving_does_not_leave_a_missed_invalidation_to_a_purge(
     await_takeover(mesh)
     invalidate(mesh, "host-0", "tag")
     store(mesh, "host-2", KEYS, "made from an old value")
-    monkeypatch.setattr(Replayer, "_purge_missed", lambda *_: iter(()))
+    monkeypatch.setattr(Outbox, "queue_purge", lambda *_: iter(()))
     log = mesh.simulator.seats[2].machine.recovery.outbox.broadcasts
     head = log.head
     mesh.simulator.heal()

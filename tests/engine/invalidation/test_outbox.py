@@ -10,9 +10,9 @@ from meshcache.codec.keys import full_key
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT, STANDBY_SECONDS
 from meshcache.engine.invalidation.replay import Replayer
 from meshcache.engine.ops import Done, HandOverOutbox
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
+from tests.engine.stalls import stop_backups, stop_replaying_deletes
 
 KEYS = range(40)
 INVALIDATIONS = {
@@ -111,7 +111,7 @@ def test_a_host_reads_its_pending_invalidations_as_misses(world, monkeypatch, ki
     mesh = fill(world(), nodes=3)
     assert count_old(mesh, 2) == len(KEYS)
     monkeypatch.setattr(Replayer, "wake", lambda *_: None)
-    monkeypatch.setattr(Replayer, "_delete_keys", lambda *_: None)
+    stop_replaying_deletes(monkeypatch)
     mesh.simulator.partition([0], [1])
     call(mesh, 0, *INVALIDATIONS[kind])
     key = key_on(mesh, "host-1")
@@ -196,7 +196,7 @@ def test_a_delete_outlives_an_owner_that_never_replicates_it(
 ):
     mesh = fill(world(replicas=1), 3, 3)
     with monkeypatch.context() as patch:
-        patch.setattr(BackupSender, "_advance", lambda *_: None)
+        stop_backups(patch)
         call(mesh, issuer, "adelete_many", KEYS, mode="raise")
         mesh.stop_host("host-1")
     recover(mesh)

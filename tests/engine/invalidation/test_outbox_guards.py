@@ -8,19 +8,18 @@ import pytest
 
 from meshcache.codec.envelope import Envelope
 from meshcache.engine.invalidation.backlog import BATCH_RECORDS, Backlogs, take_batch
-from meshcache.engine.invalidation.broadcast import BroadcastCall
+from meshcache.engine.invalidation.deletes import Deletes
 from meshcache.engine.invalidation.incoming import (
-    _acknowledge,
-    _apply_backlog,
-    _backdate,
+    backdate,
 )
-from meshcache.engine.invalidation.replay import _compile_records
-from meshcache.engine.ops import Broadcast
-from meshcache.model import host_id_of
+from meshcache.engine.invalidation.replay import compile_records
+from meshcache.engine.ops import Done, HandOverOutbox
+from meshcache.engine.partitions.ownership import Ownership
+from meshcache.errors import PeerUnavailable
 from meshcache.store.partitions import State
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Log, Progress
-from meshcache.store.recovery.outbox import Word
+from meshcache.store.recovery.outbox import Outbox, Word
 from meshcache.wire.recovery import (
     MAX_BATCH_RECORDS,
     ApplyBacklog,
@@ -30,6 +29,8 @@ from meshcache.wire.recovery import (
     Scope,
     make_pattern_record,
 )
+from tests.engine.calls import call, settle
+from tests.engine.stalls import fail_on_lock, returning
 
 
 def test_a_batch_of_small_records_fits_into_one_message():
@@ -40,31 +41,88 @@ def test_a_batch_of_small_records_fits_into_one_message():
     assert 0 < len(take_batch(log.read())) <= MAX_BATCH_RECORDS
 
 
-def test_a_shutdown_hands_over_a_pending_clear_that_was_scanned_already(world):
+CLEAR = Invalidation(1, Scope.CACHE, b"c")
+
+
+@pytest.fixture
+def lone(world):
     mesh = world()
     mesh.start(1, hosts=1)
-    engine, clear = mesh.simulator.seats[0].machine, Invalidation(1, Scope.CACHE, b"c")
-    outbox = engine.recovery.outbox
-    list(outbox.log([clear], 0.0, Progress.PENDING))
+    return mesh
+
+
+@pytest.fixture
+def pair(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(0.5)
+    return mesh
+
+
+@pytest.fixture
+def sent(pair, monkeypatch):
+    """The receiver and the records of each batch, from now on."""
+    send, batches = Backlogs.send, []
+
+    def record(backlogs, peer, records, *how):
+        batches.append((peer.member.host, records))
+        return send(backlogs, peer, records, *how)
+
+    monkeypatch.setattr(Backlogs, "send", record)
+    return batches
+
+
+def get_engine(mesh):
+    return mesh.simulator.seats[0].machine
+
+
+def deliver(mesh, seconds=2.0):
+    get_engine(mesh).invalidations.replayer.wake(0.0)
+    mesh.run_task(0, returning(None)())  # The simulator learns of the new timer.
+    mesh.simulator.advance(seconds)
+
+
+def hand_over(mesh):
+    def stop(_seat):
+        return (yield HandOverOutbox())
+
+    return mesh.do(0, stop)
+
+
+def send_backlog(mesh, **position):
+    """Have host-0 send a backlog to host-1, as if that had the cursor *position*."""
+    engine, store = get_engine(mesh), mesh.places["host-1"].store.shared.host
+    cursors = engine.recovery.outbox.cursors
+    cursors.write(cursors.read()[store]._replace(behind=True, **position))
+    deliver(mesh, 0.5)
+
+
+def list_scopes(sent):
+    return [record.scope for _, records in sent for record in records]
+
+
+def test_a_shutdown_hands_over_a_pending_clear_that_was_scanned_already(pair, sent):
+    outbox = get_engine(pair).recovery.outbox
+    list(outbox.log([CLEAR], 0.0, Progress.PENDING))
     outbox.scanned = outbox.broadcasts.head
 
-    undelivered = engine._invalidations.replayer._read_undelivered()
+    assert Done() == hand_over(pair)
+    assert ("host-1", [CLEAR]) in sent
 
-    assert [clear] == [logged.record for logged in undelivered]
 
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_a_new_host_gets_an_older_clear_only_until_that_is_delivered(
+    pair, sent, is_delivered
+):
+    outbox = get_engine(pair).recovery.outbox
+    list(outbox.log([CLEAR], 1.0, Progress.PENDING))
+    if is_delivered:
+        deliver(pair)
+        sent.clear()
 
-def test_a_new_host_gets_an_older_clear_only_until_that_is_delivered(world):
-    mesh = world()
-    mesh.start(1, hosts=1)
-    engine, clear = mesh.simulator.seats[0].machine, Invalidation(1, Scope.CACHE, b"c")
-    outbox, backlogs = engine.recovery.outbox, engine._invalidations.replayer._backlogs
-    list(outbox.log([clear], 1.0, Progress.PENDING))
-    (logged,) = outbox.broadcasts.read()
-    assert backlogs._is_needed(logged, Cursor(7), since=2.0)
+    send_backlog(pair, start=0, end=outbox.broadcasts.head, since=2.0)
 
-    list(outbox.release_broadcasts())
-
-    assert not backlogs._is_needed(logged, Cursor(7), since=2.0)
+    assert is_delivered != (Scope.CACHE in list_scopes(sent))
 
 
 def test_a_host_that_is_lost_again_needs_only_what_followed_its_first_backlog(world):
@@ -89,11 +147,11 @@ def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     mesh.start(2, hosts=2)
     engine = mesh.simulator.seats[0].machine
     record = Invalidation(1, Scope.TAGS, numbers=(5,))
-    stamp = engine._manager.store.copies.make_stamp(mesh.hash(b"other\0key"))
+    stamp = engine.manager.store.copies.make_stamp(mesh.hash(b"other\0key"))
     message = ApplyInvalidations(1, 0, 7, Delivery.BACKLOG, 0, (record,))
     assert stamp.is_current
 
-    list(_apply_backlog(engine._context, engine._manager, message))
+    mesh.deliver(0, message)
 
     assert not stamp.is_current
 
@@ -109,106 +167,124 @@ def test_a_record_of_an_unknown_kind_counts_as_corrupt(offset, known):
 
 
 @pytest.fixture
-def lone(world):
-    mesh = world()
-    mesh.start(1, hosts=1)
-    return mesh
+def engine(lone):
+    return get_engine(lone)
 
 
-@pytest.fixture
-def replayer(lone):
-    return lone.simulator.seats[0].machine._invalidations.replayer
-
-
-def test_the_node_that_delivers_makes_its_own_deferred_changes(lone, replayer):
+def test_the_node_that_delivers_makes_its_own_deferred_changes(lone, engine):
     made = []
-    replayer._outbox.deferred.append(lambda: made.append(True))
+    engine.recovery.outbox.deferred.append(lambda: made.append(True))
 
-    replayer.wake(0.0)
-    lone.simulator.advance(2.0)
+    deliver(lone)
 
     assert made
 
 
 def test_a_delete_stays_queued_until_the_host_has_found_its_cluster(
-    lone, replayer, monkeypatch
+    lone, engine, monkeypatch
 ):
-    monkeypatch.setattr(type(replayer._ownership), "has_cluster", False)
-    list(replayer._outbox.queue_keys([b"c\0key"], replayer._context.clock))
+    monkeypatch.setattr(Ownership, "has_cluster", False)
+    list(engine.recovery.outbox.queue_keys([b"c\0key"], engine.context.clock))
 
-    replayer.wake(0.0)
-    lone.simulator.advance(2.0)
+    deliver(lone)
 
-    assert replayer._outbox.has_pending
+    assert engine.recovery.outbox.has_pending
 
 
-def test_a_delivered_tag_is_not_applied_again_to_newer_entries(lone, replayer):
-    outbox, tags = replayer._outbox, replayer._store.shared.tags
+@pytest.mark.parametrize("step", ["confirm_keys", "advance"])
+def test_the_outbox_is_delivered_after_a_paused_process_has_held_its_lock(
+    pair, monkeypatch, step
+):
+    engine = get_engine(pair)
+    outbox = engine.recovery.outbox
+    list(outbox.queue_keys([b"c\0key"], engine.context.clock))
+    list(outbox.log([CLEAR], engine.context.now, Progress.PENDING))
+    with monkeypatch.context() as patch:
+        patch.setattr(Outbox, step, fail_on_lock)
+        deliver(pair, 0.5)
+        assert outbox.has_pending
+
+    deliver(pair)
+
+    assert not outbox.has_pending
+
+
+def test_a_delivered_tag_is_not_applied_again_to_newer_entries(lone, engine):
+    outbox, store = engine.recovery.outbox, engine.manager.store
     list(outbox.log([Invalidation(1, Scope.TAGS, numbers=(5,))], 1.0, Progress.PENDING))
-    list(replayer._release_broadcasts())
-    lone.simulator.advance(0.1)
-    version = replayer._store.new_version(replayer._context.wall_ns)
+    deliver(lone, 0.1)
+    version = store.new_version(engine.context.wall_ns)
 
-    list(replayer._release_broadcasts())
+    list(outbox.queue_keys([b"c\0key"], engine.context.clock))
+    deliver(lone)
 
-    assert not tags.covers(version, [5])
-
-
-def test_lost_invalidations_also_end_a_partition_that_is_not_served(replayer):
-    list(replayer._manager.release([5], 7, 0))
-    replayer._outbox.discard_all = 1
-
-    list(replayer._discard_entries())
-
-    assert State.AWAY is replayer._store.shared.get_state(5)
+    assert not store.shared.tags.covers(version, [5])
 
 
-@pytest.fixture
-def sent(monkeypatch):
-    """The peer and the records of each batch."""
-    batches = []
-    monkeypatch.setattr(Backlogs, "send", lambda _, *args: batches.append(args[:2]))
-    return batches
+def test_lost_invalidations_also_end_a_partition_that_is_not_served(lone, engine):
+    list(engine.manager.release([5], 7, 0))
+    engine.recovery.outbox.discard_all = 1
+
+    deliver(lone, 0.001)
+
+    assert State.AWAY is engine.manager.store.shared.get_state(5)
 
 
-def test_a_shutdown_hands_its_outbox_to_a_host_that_stays(replayer, sent):
-    replayer._peers = [
-        SimpleNamespace(usable=True, member=SimpleNamespace(weight=weight, host_id=b""))
-        for weight in (0, 1, 0)
-    ]
-    list(replayer._outbox.queue_keys([b"c\0key"], replayer._context.clock))
+def test_a_shutdown_hands_its_outbox_to_a_host_that_stays(pair, sent):
+    engine, newcomer = get_engine(pair), pair.add_worker("host-2")
+    settle(pair)
+    peer = engine.cluster.peers.get(newcomer.machine.me.node_id)
+    peer.member = peer.member._replace(weight=0)
+    list(engine.recovery.outbox.queue_keys([b"c\0key"], engine.context.clock))
+    sent.clear()
 
-    replayer.hand_over(None)
+    hand_over(pair)
 
-    assert [1] == [peer.member.weight for peer, _ in sent]
+    assert ["host-1"] == [host for host, _ in sent]
 
 
-def test_records_that_were_overwritten_after_their_delivery_discard_nothing(
-    replayer, sent
+def test_records_that_were_overwritten_after_their_delivery_discard_nothing(pair, sent):
+    outbox = get_engine(pair).recovery.outbox
+    outbox.times[Word.OTHERS_LOST_AT] = get_engine(pair).context.now
+
+    list(outbox.log([CLEAR], get_engine(pair).context.now, Progress.PENDING))
+    deliver(pair)
+
+    assert [Scope.CACHE] == list_scopes(sent)
+
+
+@pytest.mark.parametrize("was_lost", [False, True])
+def test_a_backlog_ends_all_tags_only_if_one_was_overwritten(pair, sent, was_lost):
+    outbox, now = get_engine(pair).recovery.outbox, get_engine(pair).context.now
+    while not outbox.broadcasts.tail:
+        list(
+            outbox.log(
+                [Invalidation(1, Scope.CACHE, bytes(200))] * 100, 0.1, Progress.RECEIVED
+            )
+        )
+    outbox.times[Word.OTHERS_LOST_AT] = 0.0
+    outbox.times[Word.TAGS_LOST_AT] = now * was_lost
+
+    send_backlog(pair, start=0, end=outbox.broadcasts.head)
+
+    assert was_lost == (Scope.ALL_TAGS in list_scopes(sent))
+
+
+def test_deletes_that_stay_unconfirmed_do_not_hold_up_later_ones(
+    lone, engine, monkeypatch
 ):
-    replayer._outbox.times[Word.OTHERS_LOST_AT] = 1.0
+    keys, tried = [b"c\0%d" % number for number in range(BATCH_RECORDS + 1)], set()
+    list(engine.recovery.outbox.queue_keys(keys, engine.context.clock))
 
-    replayer._backlogs._send_next(Cursor(7), None)
+    def confirm_none(_deletes, batch):
+        tried.update(batch)
+        yield 0.0
+        return set()
 
-    assert [(None, [])] == sent
+    monkeypatch.setattr(Deletes, "send", confirm_none)
+    deliver(lone, 0.5)
 
-
-@pytest.mark.parametrize(("lost_at", "scopes"), [(0.0, []), (1.0, [Scope.ALL_TAGS])])
-def test_a_backlog_ends_all_tags_only_if_one_was_overwritten(replayer, lost_at, scopes):
-    replayer._outbox.times[Word.TAGS_LOST_AT] = lost_at
-
-    assert scopes == [each.scope for each in replayer._backlogs._list_overwritten(0.0)]
-
-
-def test_deletes_that_stay_unconfirmed_do_not_hold_up_later_ones(replayer):
-    keys, tried = [b"c\0%d" % number for number in range(BATCH_RECORDS + 1)], []
-    list(replayer._outbox.queue_keys(keys, replayer._context.clock))
-    replayer._deletes.send = lambda batch, done: tried.extend(batch) or done(set())
-
-    replayer._delete_keys()
-    replayer._delete_keys()
-
-    assert keys == tried
+    assert {*keys} == tried
 
 
 @pytest.mark.parametrize("scope", [Scope.TAGS, Scope.CACHE])
@@ -217,36 +293,36 @@ def test_a_purge_repeats_only_the_invalidations_of_a_dated_backlog(scope, is_dat
     log, tags = Log(memoryview(bytearray(256))), (5,) * (scope is Scope.TAGS)
     log.append(Invalidation(1, scope, b"c", tags), 0.0, Progress.RECEIVED)
 
-    matches = _compile_records(log.read(), log.head * is_dated)
+    matches = compile_records(log.read(), log.head * is_dated)
 
     assert is_dated == matches((b"c\0key", Envelope(b"new", tags=(5,)).wrap(), 1, 1.0))
 
 
-def test_a_missed_pattern_ends_a_replica_whose_source_may_lack_it_too(replayer):
-    manager, outbox = replayer._manager, replayer._outbox
+def test_a_missed_pattern_ends_a_replica_whose_source_may_lack_it_too(lone, engine):
+    manager, outbox = engine.manager, engine.recovery.outbox
     list(manager.release([5], 7, 0))
     list(manager.drop([5]))
     list(manager.start_precopies([5]))
     list(outbox.log([make_pattern_record(b"c\0*")], 1.0, Progress.RECEIVED))
     list(outbox.queue_purge(0, is_dated=False))
-    assert State.PRECOPY is replayer._store.shared.get_state(5)
+    assert State.PRECOPY is engine.manager.store.shared.get_state(5)
 
-    list(replayer._maintain())
+    deliver(lone, 0.001)
 
-    assert State.AWAY is replayer._store.shared.get_state(5)
+    assert State.AWAY is engine.manager.store.shared.get_state(5)
 
 
 @pytest.mark.parametrize(("met_at", "is_new"), [(50.0, False), (95.0, True)])
 def test_missed_records_are_new_only_to_a_host_that_got_entries_since(
-    replayer, met_at, is_new
+    engine, met_at, is_new
 ):
-    manager = replayer._manager
+    manager = engine.manager
     manager.ownership.replication_enabled = True
     manager.outbox.cursors.write(Cursor(8, met_at=met_at, absent=False))
     manager.recovery.ledger.record_progress(met_at + 1)
     message = ApplyBacklog(1, 0, 7, Delivery.BACKLOG, 10_000, (), ())
 
-    assert is_new == (100.0 == _backdate(SimpleNamespace(now=100.0), manager, message))
+    assert is_new == (100.0 == backdate(SimpleNamespace(now=100.0), manager, message))
 
 
 @pytest.mark.parametrize(
@@ -254,10 +330,10 @@ def test_missed_records_are_new_only_to_a_host_that_got_entries_since(
     [(7, False, True), (7, True, False), (9, False, False)],
 )
 def test_missed_records_date_back_only_to_an_open_absence_of_their_sender(
-    replayer, store, synced, is_new
+    engine, store, synced, is_new
 ):
     """A host that takes them for new drops the valid entries that they cover."""
-    manager = replayer._manager
+    manager = engine.manager
     manager.ownership.replication_enabled = True
     manager.outbox.cursors.write(Cursor(8, met_at=50.0, absent=False))
     manager.recovery.ledger.record_progress(51.0)
@@ -265,23 +341,20 @@ def test_missed_records_date_back_only_to_an_open_absence_of_their_sender(
     manager.outbox.cursors.write(returned)
     message = ApplyBacklog(1, 0, 7, Delivery.BACKLOG, 10_000, (), ())
 
-    assert is_new == (100.0 == _backdate(SimpleNamespace(now=100.0), manager, message))
+    assert is_new == (100.0 == backdate(SimpleNamespace(now=100.0), manager, message))
 
 
-def test_a_reply_tells_how_far_back_a_backlog_must_reach(replayer):
-    replies, now = [], replayer._outbox.created_at + 60
-    context = SimpleNamespace(now=now, wall_ns=0, reply=lambda _, r: replies.append(r))
+def test_a_reply_tells_how_far_back_a_backlog_must_reach(lone, engine):
+    lone.simulator.advance(5.0)
 
-    _acknowledge(context, replayer._manager, None, 1, 7)
+    (reply,) = lone.deliver(0, ApplyInvalidations(1, 0, 7, Delivery.BACKLOG, 0, ()))
 
-    assert pytest.approx(60_000, abs=2) == replies[0].uptime_ms
+    uptime = engine.context.now - engine.recovery.outbox.created_at
+    assert pytest.approx(1000 * uptime, abs=2) == reply.uptime_ms
 
 
-def test_a_broadcast_fails_without_a_host_that_only_a_sibling_has_met(lone):
-    engine = lone.simulator.seats[0].machine
-    parts = engine._context, engine._manager, engine._cluster
-    broadcast = BroadcastCall(*parts, None, Broadcast((), True))
-    engine._manager.store.shared.write_hosts({engine.me.store: 1, 7: 1})
+def test_a_broadcast_fails_without_a_host_that_only_a_sibling_has_met(lone, engine):
+    engine.manager.store.shared.write_hosts({engine.me.store: 1, 7: 1})
 
-    assert broadcast._can_serve(host_id_of(7))
-    assert not broadcast._can_serve(host_id_of(8))
+    with pytest.raises(PeerUnavailable):
+        call(lone, "host-0", "aclear")

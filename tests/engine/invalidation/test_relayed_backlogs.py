@@ -46,7 +46,9 @@ def delay_backlogs(scene, monkeypatch, senders, seconds):
     send_all, until = Backlogs.send_all, scene.simulator.now + seconds
 
     def send_late(backlogs, cursors):
-        if backlogs._context.me.host not in senders or scene.simulator.now > until:
+        late = (s.machine for s in scene.simulator.running() if s.host in senders)
+        is_late = any(backlogs is each.invalidations.replayer.backlogs for each in late)
+        if not is_late or scene.simulator.now > until:
             send_all(backlogs, cursors)
 
     monkeypatch.setattr(Backlogs, "send_all", send_late)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from meshcache.codec.keys import full_key
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.operations import invalidations
@@ -14,6 +13,7 @@ from meshcache.store.entries import Entries
 from meshcache.wire.messages import Verb, When
 from meshcache.wire.requests import DROP, INVALIDATE, READ, REPLICATE
 from tests.engine.invalidation.test_outbox import call, operation, recover
+from tests.engine.stalls import stop_backups
 from tests.engine.world import Loader
 
 pytestmark = pytest.mark.slow
@@ -101,7 +101,7 @@ def test_a_restarted_host_does_not_bring_the_key_back(world, kind):
 def test_the_backup_of_an_evicted_key_ends(world, monkeypatch, kind):
     mesh = start(world(replicas=1))
     name = name_on(mesh, "host-2")
-    monkeypatch.setattr(BackupSender, "_advance", lambda *_: None)
+    stop_backups(monkeypatch)
     evict(mesh, name)
 
     REMOVALS[kind](mesh, name)
@@ -206,7 +206,7 @@ def test_the_first_write_after_a_restart_reaches_the_readers(world):
 
 def test_an_add_and_a_lock_survive_the_death_of_their_owner(world, monkeypatch):
     mesh = start(world(replicas=1))
-    monkeypatch.setattr(BackupSender, "_advance", lambda *_: None)
+    stop_backups(monkeypatch)
 
     def acquire(name):
         def begin(seat):
@@ -256,7 +256,7 @@ def test_a_broadcast_reaches_a_host_that_its_caller_has_not_heard_of(world, meth
     mesh.simulator.advance(1.0)
     call(mesh, job.index, "ainvalidate_tags", "other")
     held, hidden = [], [True]
-    job.machine._cluster.apply = lambda effects, apply=job.machine._cluster.apply: (
+    job.machine.cluster.apply = lambda effects, apply=job.machine.cluster.apply: (
         held.extend(effects) if hidden else apply(effects)
     )
     new = mesh.add_worker("host-2")
@@ -270,7 +270,7 @@ def test_a_broadcast_reaches_a_host_that_its_caller_has_not_heard_of(world, meth
     assert not done
     hidden.clear()
     mesh.runtime(job)._driver.post(
-        lambda engine, _: engine._cluster.apply(held) or engine._pop_effects()
+        lambda engine, _: engine.cluster.apply(held) or engine._pop_effects()
     )
     mesh.simulator.advance_until(lambda: bool(done), within=5.0)
 
@@ -281,7 +281,7 @@ def test_a_host_that_joins_waits_for_one_that_was_draining_already(world):
     mesh = start(world(outage_timeout=0))
     draining = mesh.simulator.seats[2]
     mesh.runtime(draining)._driver.post(lambda engine, now: engine.retire(now))
-    draining.machine._manager.release_replicated = lambda *_: iter([1.0] * 100)
+    draining.machine.manager.release_replicated = lambda *_: iter([1.0] * 100)
     mesh.simulator.advance(0.5)
     new = mesh.add_worker("host-3")
     mesh.simulator.advance(1.5)

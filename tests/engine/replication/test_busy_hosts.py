@@ -12,9 +12,10 @@ from itertools import count
 import pytest
 
 from meshcache.codec.keys import full_key
-from meshcache.engine.replication.arrivals import Arrivals
-from meshcache.engine.replication.promotion import Promotions
+from meshcache.engine.replication.claims import Claims
+from meshcache.engine.tasks import Future
 from meshcache.store.partitions import State
+from tests.engine.stalls import claim_without_copying
 
 pytestmark = pytest.mark.slow
 
@@ -139,26 +140,25 @@ def test_overlapping_events_on_busy_hosts_lose_nothing(world, seed, replicas):
 @pytest.mark.release
 def test_a_mover_that_was_paused_leaves_the_join_to_its_sibling(world, monkeypatch):
     """It handles the answers to its claims after a sibling has taken over."""
-    monkeypatch.setattr(
-        Promotions, "start", lambda _self, _missing, _peers, then: then()
-    )
+    claim_without_copying(monkeypatch)
     deploy = Deploy(world, 1, replicas=0)
     mesh, simulator = deploy.mesh, deploy.simulator
     for seat in simulator.running():
         simulator.slow(seat.index, 0.1)
     workers = [mesh.add_worker("host-3") for _ in range(2)]
-    late, handle = [], Arrivals._on_claims_answered
+    late, claim = [], Claims.claim_from_all
 
-    def hold_first(*answers):
-        if late or not mesh.states("host-3")[State.ARRIVING]:
-            handle(*answers)
-        else:
-            late.append(answers)
+    def hold_first(*arguments):
+        answers = yield from claim(*arguments)
+        if not late and mesh.states("host-3")[State.ARRIVING]:
+            late.append(Future())
+            yield from late[0].wait()
+        return answers
 
-    monkeypatch.setattr(Arrivals, "_on_claims_answered", hold_first)
+    monkeypatch.setattr(Claims, "claim_from_all", hold_first)
 
     def find_mover():
-        return [s for s in workers if s.machine._replication.arrivals._role.is_held]
+        return [s for s in workers if s.machine.replication.mover_role.is_held]
 
     simulator.advance_until(lambda: bool(late), within=10.0, every=0.002)
     (mover,) = find_mover()
@@ -166,9 +166,9 @@ def test_a_mover_that_was_paused_leaves_the_join_to_its_sibling(world, monkeypat
     simulator.advance_until(lambda: find_mover() != [mover], within=10.0, every=0.002)
     mover.paused_until = simulator.now
     simulator.pause(mover.index, 0.001)
-    backfills = mover.machine._replication.arrivals._backfills
+    backfills = mover.machine.replication.arrivals.backfills.running
     simulator.advance_until(lambda: not backfills, within=10.0, every=0.002)
-    handle(*late[0])
+    late[0].set(None)
     simulator.advance(6.0)
     simulator.heal()
     simulator.advance_until(mesh.settled, within=60.0)

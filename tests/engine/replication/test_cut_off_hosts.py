@@ -11,18 +11,19 @@ from meshcache.atomic.program import Program
 from meshcache.atomic.record import ProgramContext
 from meshcache.cli.checks import check_reports
 from meshcache.codec.keys import full_key
+from meshcache.engine.engine import Engine
 from meshcache.engine.partitions.ownership import digest_stores
-from meshcache.engine.replication.arrivals import Arrivals
-from meshcache.engine.replication.backup_receiver import BackupReceiver
-from meshcache.engine.replication.returns import Returns
+from meshcache.engine.replication import backup_receiver
+from meshcache.engine.replication.backfills import Backfills
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.operations import writes
 from meshcache.store.backups import WithdrawReason
 from meshcache.store.partitions import State
 from meshcache.store.recovery import purge
-from meshcache.store.store import LockUnavailable
+from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import Reason, Refused, Status, Verb, When
+from meshcache.wire.outgoing import Reply
 from meshcache.wire.replication import Acknowledged, AskWitness
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History, find_names
@@ -34,6 +35,7 @@ from tests.engine.replication.test_two_holders import (
     stop_stream,
     time_call,
 )
+from tests.engine.stalls import fail_on_lock
 from tests.writes import WRITES, Effect, get_plain_writes
 
 pytestmark = pytest.mark.slow
@@ -152,12 +154,8 @@ def test_a_backup_that_answers_but_takes_no_writes_delays_them_once(mesh, monkey
     key = find_keys(mesh, "host-2", "host-0")[0]
     call(mesh, "host-2", "aset", key, 100)
 
-    def fail(*_):
-        raise LockUnavailable
-        yield
-
-    monkeypatch.setattr(purge, "update_backup", fail)
-    monkeypatch.setattr(BackupReceiver, "_apply", fail)
+    monkeypatch.setattr(purge, "update_backup", fail_on_lock)
+    monkeypatch.setattr(backup_receiver, "store_blocks", fail_on_lock)
     first, second = (time_call(mesh, "host-2", "aincr", key) for _ in range(2))
 
     assert (101, 102) == (first[0], second[0])
@@ -298,22 +296,23 @@ def test_partitions_that_a_withdrawn_host_never_got_are_soon_served_again(
     cut_off(mesh)
     await_takeover(mesh, "host-0", "host-1")
     mesh.simulator.advance(1.0)
-    on_released = Arrivals._on_released
+    accept, own = Backfills.accept, mesh.simulator.seats[2].machine
 
-    def lose_partitions(arrivals, peer, answer, done):
+    def lose_partitions(backfills, host_id, release, but):
         # An early claim is refused, and must be repeated.
-        if peer.member.host == "host-2" or not any(answer.given):
-            on_released(arrivals, peer, answer, done)
+        if host_id != own.me.host_id and release.histories:
+            yield 3600.0
+        return (yield from accept(backfills, host_id, release, but))
 
     with monkeypatch.context() as patch:
-        patch.setattr(Arrivals, "_on_released", lose_partitions)
+        patch.setattr(Backfills, "accept", lose_partitions)
         mesh.simulator.heal()
         mesh.find_each_other()
         mesh.simulator.advance_until(
             lambda: mesh.states("host-0")[State.LEAVING], within=9.0, every=0.05
         )
         mesh.simulator.advance(0.1)
-    mesh.simulator.seats[2].machine.withdrawal._withdraw(WithdrawReason.FAILING)
+    own.withdrawal.withdraw(WithdrawReason.FAILING)
 
     is_touched, seconds = time_call(mesh, "host-0", "atouch", key, 60)
 
@@ -389,15 +388,15 @@ def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(
 )
 def test_a_witness_confirms_only_a_live_host_with_the_same_list(mesh, doubt):
     witness, _, asker = (seat.machine for seat in mesh.simulator.seats)
-    me, hosts = asker._context.me, {*asker._manager.ownership.hosts()}
+    me, hosts = asker.context.me, {*asker.manager.ownership.hosts()}
     if doubt == "suspect":
-        peer = witness._cluster.peers.get(me.node_id)
+        peer = witness.cluster.peers.get(me.node_id)
         peer.member = peer.member._replace(state=model.State.SUSPECT)
     digest = digest_stores({me.store} if doubt == "other hosts" else hosts)
 
-    witness._replication.witnesses._serve(b"", AskWitness(1, 0, me.store, digest))
+    replies = mesh.deliver(0, AskWitness(1, 0, me.store, digest))
 
-    assert (doubt is None) == (witness._context.out.pop().message == Acknowledged(1))
+    assert (doubt is None) == (replies == [Acknowledged(1)])
 
 
 @pytest.mark.parametrize("hosts", [2, 3])
@@ -431,21 +430,20 @@ def test_an_owner_that_dies_as_a_split_heals_loses_no_key_and_revives_none(mesh)
 def test_counts_stay_exact_if_a_returning_host_is_late_to_reach_the_others(
     world, monkeypatch, seconds, fence_delay
 ):
-    stop_serving, listed_at = Returns._stop_serving, {}
+    receive, listed_at = Engine.receive, {}
 
-    def refuse_at_first(returns, route, message):
+    def refuse_at_first(engine, message, route, now):
         """Let the fence arrive that much later than host-2 lists its sender."""
-        now, store = mesh.simulator.now, mesh.places["host-2"].store
         if (
-            returns._manager.store.shared.host == store.shared.host
-            and message.store in store.shared.list_hosts()
+            isinstance(message, HostReplaced)
+            and engine.me.host == "host-2"
+            and message.store in engine.ownership.hosts()
             and now < listed_at.setdefault(message.store, now) + fence_delay
         ):
-            returns._context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
-        else:
-            stop_serving(returns, route, message)
+            return [Reply(route, Refused(message.rid, Reason.TIMED_OUT))]
+        return receive(engine, message, route, now)
 
-    monkeypatch.setattr(Returns, "_stop_serving", refuse_at_first)
+    monkeypatch.setattr(Engine, "receive", refuse_at_first)
     mesh = start(world, replicas=1, outage_timeout=1.0, witness_timeout=None)
     keys = [find_keys(mesh, "host-2", backup)[0] for backup in ("host-0", "host-1")]
     for key in keys:

@@ -10,13 +10,11 @@ import pytest
 from meshcache.clock import NEVER, version_at
 from meshcache.codec.keys import full_key
 from meshcache.engine import ops
-from meshcache.engine.cluster.peers import Peers
+from meshcache.engine.cluster.calls import Calls, Loss
 from meshcache.engine.partitions.ownership import NO_HOST, Ownership
 from meshcache.engine.replication import backup_sender, promotion, source
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.replication.follower import FIRST_BATCH_BYTES
 from meshcache.engine.replication.merging import find_unmerged
-from meshcache.engine.replication.orphans import Orphans, _Check
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import Departures, StreamSource
 from meshcache.engine.replication.terms import Terms
@@ -29,13 +27,17 @@ from meshcache.store.partitions import State, encode_words, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.shared import Role
 from meshcache.store.stream import StreamReader
-from meshcache.wire.handover import HostReplaced
+from meshcache.wire.handover import ClaimMissing, HostReplaced
 from meshcache.wire.messages import ClaimPartitions, Reason, Refused
 from meshcache.wire.replication import (
     Acknowledged,
     AnnounceTerm,
     AskWitness,
+    AssignBackups,
+    BackupsCompared,
     CompareBackups,
+    OpenStream,
+    RemoveEntries,
     Writer,
 )
 from tests.engine.calls import call, settle, start
@@ -46,6 +48,8 @@ from tests.engine.replication.test_two_holders import (
     read_stores,
     stop_stream,
 )
+from tests.engine.stalls import returning, stall_calls, stop_backups
+from tests.engine.sweep import Hold
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +78,7 @@ def encode(key):
 def test_a_delete_from_the_outbox_reaches_the_backup(mesh, key, monkeypatch):
     stop_stream(monkeypatch)
     engine = get_engine(mesh, "host-0")
-    list(engine.recovery.outbox.queue_keys([encode(key)], engine._context.clock))
+    list(engine.recovery.outbox.queue_keys([encode(key)], engine.context.clock))
     mesh.simulator.advance(2.0)
 
     assert {} == read_stores(mesh, encode(key))
@@ -83,7 +87,7 @@ def test_a_delete_from_the_outbox_reaches_the_backup(mesh, key, monkeypatch):
 def test_a_discarded_entry_leaves_the_backup_too(mesh, key, monkeypatch):
     stop_stream(monkeypatch)
     engine, partition = get_engine(mesh, "host-1"), partition_of(key_hash(encode(key)))
-    list(engine._manager.discard([partition], bool, lambda: engine._context.clock))
+    list(engine.manager.discard([partition], bool, lambda: engine.context.clock))
     mesh.simulator.advance(1.0)
 
     assert {} == read_stores(mesh, encode(key))
@@ -98,7 +102,7 @@ def test_the_stream_sends_a_change_once(mesh, key):
 
 
 def test_a_write_fails_if_the_new_owner_has_a_later_one(mesh, key):
-    new_owner, clock = mesh.places["host-2"].store, get_engine(mesh, "host-2")._context
+    new_owner, clock = mesh.places["host-2"].store, get_engine(mesh, "host-2").context
     later = new_owner.new_version(clock.wall_ns + 60 * 10**9)
     list(new_owner.merge((encode(key), b"later", later, NEVER), *clock.clock))
     new_owner.backups.find_row(mesh.places["host-1"].store.shared.host).dead_version = 1
@@ -112,9 +116,9 @@ def test_a_writer_asks_again_if_the_owner_could_not_skip_a_backup(
 ):
     skip, refused = Terms.skip, []
 
-    def refuse_once(terms, store, done, *how):
+    def refuse_once(terms, store, *how):
         refused.append(store)
-        return done(False) if len(refused) == 1 else skip(terms, store, done, *how)
+        return len(refused) > 1 and (yield from skip(terms, store, *how))
 
     monkeypatch.setattr(Terms, "skip", refuse_once)
     mesh.simulator.pause(mesh.node_on("host-2"), 2.5)
@@ -125,23 +129,34 @@ def test_a_writer_asks_again_if_the_owner_could_not_skip_a_backup(
 
 
 def test_a_former_sender_assigns_no_backups(mesh, monkeypatch):
-    engine, assigned = get_engine(mesh, "host-0"), []
-    sender = engine._replication.backups
-    backup = next(iter(sender._plan.backups.values()))
-    monkeypatch.setattr(BackupSender, "_assign", lambda *_: assigned.append(True))
-    backup.busy = backup.agreed = False
-    engine._manager.store.shared.write_role(Role.BACKUP, 7, engine._context.now + 1)
+    engine, assigned = (
+        get_engine(mesh, "host-0"),
+        stall_calls(monkeypatch, AssignBackups),
+    )
+    # A new node on a backup host makes the sender ask that host again.
+    engine.cluster.member_changed.emit(
+        get_engine(mesh, "host-1").me._replace(node_id=bytes(16))
+    )
+    for backup in engine.replication.backups.hosts:
+        backup.require_assignment()
+    engine.manager.store.shared.write_role(Role.BACKUP, 7, engine.context.now + 1)
 
-    sender._advance(backup)
+    mesh.simulator.advance(0.5)
 
     assert [] == assigned
 
 
-def test_a_host_does_not_claim_the_backups_that_it_knows_of(mesh):
+def test_a_host_does_not_claim_the_backups_that_it_knows_of(mesh, monkeypatch):
     engine, shared = get_engine(mesh, "host-0"), mesh.places["host-0"].store.shared
     others = [p for p in range(PARTITIONS) if not shared.is_served(p)]
+    claims, sent = (
+        engine.replication.arrivals.claims,
+        stall_calls(monkeypatch, ClaimMissing),
+    )
 
-    assert others == engine._replication.arrivals._list_lost(range(PARTITIONS))
+    mesh.run_task(0, claims.claim_from_all({*range(PARTITIONS)}, set(), None))
+
+    assert [others] * 2 == [unpack(claim.lost) for claim in sent]
 
 
 def test_backups_stay_while_their_owner_does_not_open_its_stream(world, monkeypatch):
@@ -166,17 +181,15 @@ def test_backups_stay_while_their_owner_does_not_open_its_stream(world, monkeypa
     "is_later", [False, pytest.param(True, marks=pytest.mark.release)]
 )
 def test_a_backup_is_obsolete_if_a_later_owner_has_left_another(mesh, is_later):
-    manager, replies = get_engine(mesh, "host-0")._manager, []
+    manager = get_engine(mesh, "host-0").manager
     store, ledger = manager.store, manager.recovery.ledger
     get_state = store.shared.get_state
     partition = next(p for p in range(PARTITIONS) if get_state(p) is State.BACKUP)
     ledger.mark_orphaned(partition)
     store.backups.since[partition] = 3 if is_later else 1
-    context = SimpleNamespace(reply=lambda _route, reply: replies.append(reply))
-    orphans = SimpleNamespace(_store=store, _ledger=ledger, _context=context)
     theirs = pack([partition]), bytes([BackupState.COMPLETE]), encode_words([2])
 
-    Orphans._compare(orphans, None, CompareBackups(1, 0, 7, 8, 1, *theirs))
+    replies = mesh.deliver(0, CompareBackups(1, 0, 7, 8, 1, *theirs))
 
     assert [partition] * is_later == unpack(replies[0].obsolete)
 
@@ -231,46 +244,49 @@ def test_a_third_host_learns_that_a_backup_has_missed_a_write(mesh, key):
     assert failed_term > find_row(mesh, "host-2", "host-1").current_term
 
 
-def test_a_backup_that_cannot_be_told_of_a_removal_is_skipped(mesh, key, monkeypatch):
-    terms, skipped = get_engine(mesh, "host-1")._replication.terms, []
-    monkeypatch.setattr(terms, "_peers", Peers())
-    monkeypatch.setattr(terms, "skip", lambda store, _: skipped.append(store))
+def test_a_backup_that_cannot_be_told_of_a_removal_is_skipped(mesh, key):
+    Hold(mesh, RemoveEntries)
+    terms = get_engine(mesh, "host-1").replication.terms
+    term = mesh.places["host-1"].store.backups.term
 
-    terms.remove_entries({encode(key): 1})
+    done = mesh.run_task(1, terms.remove_entries({encode(key): 1}))
+    mesh.simulator.advance_until(lambda: done, within=5.0)
 
-    assert [get_store_id(mesh, "host-2")] == skipped
+    assert term < find_row(mesh, "host-0", "host-1").term
 
 
 def test_an_orphan_stays_unchecked_until_every_host_has_answered(mesh):
-    engine, table = get_engine(mesh, "host-0"), mesh.places["host-0"].store.backups
-    orphans = Orphans(engine._context, engine._manager, engine._cluster, Mock(), None)
-    check = _Check(find_row(mesh, "host-0", "host-1"), [5], 0.0, 0, {7, 8})
-    table.unchecked[5] = True
+    lost, ownership = (
+        Hold(mesh, BackupsCompared, to="host-0"),
+        get_engine(mesh, "host-0").ownership,
+    )
+    mesh.stop_host("host-1")
 
-    orphans._record(check, 7)
-    assert table.unchecked[5]
+    mesh.simulator.advance_until(lambda: len(lost.held) > 1, within=15.0)
+    assert ownership.review().unchecked
 
-    orphans._record(check, 8)
-    assert not table.unchecked[5]
+    lost.held.clear()
+    lost.release()
+    mesh.simulator.advance_until(lambda: not ownership.review().unchecked, within=2.0)
 
 
 def test_a_backup_is_void_once_its_host_has_replaced_the_owner(mesh, key):
     engine, partition = get_engine(mesh, "host-1"), partition_of(key_hash(encode(key)))
     token = engine.recovery.ledger.read_token(partition)
-    version = engine._manager.store.new_version(engine._context.wall_ns)
+    version = engine.manager.store.new_version(engine.context.wall_ns)
 
     for host, is_void in ("host-0", False), ("host-2", True):
         message = HostReplaced(1, 0, get_store_id(mesh, host), version, ())
-        engine._replication._returns._stop_serving(None, message)
+        mesh.deliver(1, message)
         assert is_void == (token != engine.recovery.ledger.read_token(partition))
 
 
 def test_the_backups_of_a_dead_host_are_refused_until_they_are_orphaned(mesh, key):
     engine, partition = get_engine(mesh, "host-2"), partition_of(key_hash(encode(key)))
     claimant = get_store_id(mesh, "host-0")
-    departures = Departures(engine._context, engine._manager, engine._cluster)
+    departures = Departures(engine.context, engine.manager, engine.cluster)
     departures._peers = Mock(host_ids=())
-    engine._manager.store.shared.write_hosts({claimant: 1})
+    engine.manager.store.shared.write_hosts({claimant: 1})
     find_row(mesh, "host-2", "host-1").dead_version = 1
     claim = ClaimPartitions(1, 0, claimant, pack([partition]))
 
@@ -286,28 +302,13 @@ def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
     assert PARTITIONS == sum(table.protected for table in tables)
 
 
-def test_a_check_asks_a_host_again_that_has_not_answered(mesh, monkeypatch):
-    engine, other = get_engine(mesh, "host-0"), get_store_id(mesh, "host-2")
-    orphans = Orphans(engine._context, engine._manager, engine._cluster, Mock(), None)
-    row = find_row(mesh, "host-0", "host-1")
-    check = _Check(row, [], engine._context.now, 0, {other})
-    with monkeypatch.context() as patch:
-        patch.setattr(type(engine._cluster.peers), "choose", lambda *_: None)
-        orphans._ask(check, other)
-    assert check.unanswered
-
-    mesh.simulator.advance(1.5)
-
-    assert not check.unanswered
-
-
 def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
 
     def is_kept(seconds, rejoin):
-        row.dead_version = version_at(engine._context.wall_ns - seconds * 10**9)
+        row.dead_version = version_at(engine.context.wall_ns - seconds * 10**9)
         row.rejoin = rejoin
-        return engine._replication.backups._plan._may_live(row)
+        return engine.replication.backups.plan._may_live(row)
 
     assert is_kept(1, 0)
     assert not is_kept(60, 0)
@@ -315,11 +316,11 @@ def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
 
 
 def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):
-    sender = get_engine(mesh, "host-0")._replication.backups
+    cluster = get_engine(mesh, "host-0").cluster
     table = mesh.places["host-0"].store.backups
     member = get_engine(mesh, "host-1").me
 
-    sender._check_restart(member._replace(node_id=bytes(16)))
+    cluster.member_changed.emit(member._replace(node_id=bytes(16)))
     assert table.protected < mesh.held("host-0")
 
     mesh.simulator.advance(1.5)
@@ -327,8 +328,8 @@ def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):
 
 
 def test_batches_shrink_when_a_backup_is_slow_to_take_them(mesh, key):
-    sender = get_engine(mesh, "host-1")._replication.backups
-    backup = sender._plan.backups[get_engine(mesh, "host-2").me.host_id]
+    sender = get_engine(mesh, "host-1").replication.backups
+    backup = sender.plan.backups[get_engine(mesh, "host-2").me.host_id]
     mesh.simulator.pause(mesh.node_on("host-2"), 0.85)
 
     cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
@@ -340,39 +341,40 @@ def test_batches_shrink_when_a_backup_is_slow_to_take_them(mesh, key):
 
 def test_a_separation_counts_from_the_last_contact_and_not_from_the_verdict(mesh, key):
     engine, row = get_engine(mesh, "host-1"), find_row(mesh, "host-1", "host-0")
-    store = engine._manager.store
+    store = engine.manager.store
     row.lost_version = store.read_version(encode(key), key_hash(encode(key))) - 1
     store.backups.unconfirmed_loss = row.store
-    message = HostReplaced(1, 0, 7, store.new_version(engine._context.wall_ns), ())
+    version, side = store.new_version(engine.context.wall_ns), (row.store, 7, 8)
 
-    assert row.lost_version == engine._replication._returns._find_separation(message)
+    mesh.deliver(1, HostReplaced(1, 0, row.store, version, side))
+
+    assert row.lost_version == store.backups.alone_since
 
 
 def test_a_skip_is_refused_while_no_known_node_sends_the_backups(mesh):
-    terms, answers = get_engine(mesh, "host-0")._replication.terms, []
-    terms._role = SimpleNamespace(try_acquire=lambda: False, find_holder=lambda: None)
+    engine = get_engine(mesh, "host-0")
+    engine.manager.store.shared.write_role(Role.BACKUP, 7, engine.context.now + 2)
 
-    terms.skip(get_store_id(mesh, "host-1"), answers.append)
+    skip = engine.replication.terms.skip(get_store_id(mesh, "host-1"))
 
-    assert [False] == answers
+    assert [False] == mesh.run_task(0, skip)
 
 
 def test_no_witness_confirms_a_host_that_has_yet_to_learn_of_its_replacement(mesh):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
-    witnesses, cursors = engine._replication.witnesses, engine.recovery.outbox.cursors
-    cursors.write(cursors.read()[row.store]._replace(met_at=engine._context.now))
-    witnesses._context = context = Mock()
+    cursors = engine.recovery.outbox.cursors
+    cursors.write(cursors.read()[row.store]._replace(met_at=engine.context.now))
 
     for row.rejoin, kind in (Rejoin.NOT_FENCED, Refused), (0, Acknowledged):
-        witnesses._serve(None, AskWitness(1, 0, row.store, 0))
-        assert kind is type(context.reply.call_args.args[1])
+        (reply,) = mesh.deliver(0, AskWitness(1, 0, row.store, 0))
+        assert kind is type(reply)
 
 
 def test_a_count_fails_if_its_backup_is_neither_reached_nor_skipped(
     mesh, key, monkeypatch
 ):
     call(mesh, "host-0", "adelete", key)
-    monkeypatch.setattr(Terms, "skip", lambda _terms, _store, done, *_: done(False))
+    monkeypatch.setattr(Terms, "skip", returning(False))
     mesh.simulator.pause(mesh.node_on("host-2"), 3.0)
 
     with pytest.raises(PeerTimeout):
@@ -416,9 +418,9 @@ def test_a_lost_claim_is_not_repeated_for_backups_that_are_taking_over(
         if not deaf_until or mesh.simulator.now >= deaf_until:
             claim(departures, route, request)
 
-    def fail(promotions, partitions, peers, then):
+    def fail(promotions, partitions, peers):
         is_early = mesh.simulator.now < deaf_until
-        start_streams(promotions, set() if is_early else partitions, peers, then)
+        return start_streams(promotions, set() if is_early else partitions, peers)
 
     monkeypatch.setattr(Departures, "claim", lose)
     mesh, start_streams = start(world, replicas=1), Promotions.start
@@ -441,10 +443,18 @@ def test_backups_stay_while_their_owner_briefly_refuses_to_release(
 
 def test_an_earlier_silence_does_not_shorten_the_wait_for_a_stream(mesh, monkeypatch):
     monkeypatch.setattr(promotion, "OPENING_TIMEOUT", 2.0)
-    monkeypatch.setattr(Promotions, "_open", lambda *args, retries: args[-1](None))
-    arrivals = get_engine(mesh, "host-0")._replication.arrivals
+    ask = Calls.ask
+
+    def open_no_stream(calls, peer, build, **options):
+        if isinstance(build(0, 0), OpenStream):
+            return Loss.SILENT
+        return (yield from ask(calls, peer, build, **options))
+
+    monkeypatch.setattr(Calls, "ask", open_no_stream)
+    engine = get_engine(mesh, "host-0")
+    promotions, peers = engine.replication.arrivals.promotions, [*engine.cluster.peers]
     for missing in {5}, set():
-        arrivals._promotions.start(missing, arrivals._list_hosts(), lambda: None)
+        mesh.run_task(0, promotions.start(missing, peers))
     mesh.simulator.advance(2.5)
     held = mesh.held("host-1")
 
@@ -482,11 +492,11 @@ def test_void_backups_do_not_count_while_their_host_is_silent(mesh):
     engine, table = get_engine(mesh, "host-0"), mesh.places["host-0"].store.backups
     silent = get_store_id(mesh, "host-2")
     void = table.list_backups()[silent, BackupState.COMPLETE]
-    version = engine._manager.store.new_version(engine._context.wall_ns)
+    version = engine.manager.store.new_version(engine.context.wall_ns)
     mesh.simulator.pause(mesh.node_on("host-2"), 2.0)
 
-    engine._manager.forget_backups_on(silent, version)
-    engine._replication.backups.poll()
+    engine.manager.forget_backups_on(silent, version)
+    engine.replication.backups.poll()
 
     assert mesh.held("host-0") - len(void) == table.protected
 
@@ -498,14 +508,14 @@ def test_a_skipped_delete_reaches_a_backup_that_was_adopted_after_it(
     mesh.start(2, hosts=2)
     call(mesh, "host-0", "aset_many", dict.fromkeys(range(20), "old"))
     with monkeypatch.context() as patch:
-        patch.setattr(BackupSender, "_advance", lambda *_: None)
+        stop_backups(patch)
         mesh.simulator.start(1, hosts=3)
         mesh.find_each_other()
         mesh.simulator.advance(2.0)
         engine, store = get_engine(mesh, "host-2"), mesh.places["host-2"].store
         full = next(k for k in map(encode, range(20)) if store.holds(key_hash(k)))
-        version = store.new_version(engine._context.wall_ns)
-        finish(store.write(full, key_hash(full), None, 0.0, *engine._context.clock))
+        version = store.new_version(engine.context.wall_ns)
+        finish(store.write(full, key_hash(full), None, 0.0, *engine.context.clock))
     with monkeypatch.context() as patch:
         patch.setattr(StreamReader, "is_lost", lambda *_: True)
         mesh.simulator.advance(1.5)
@@ -531,11 +541,11 @@ def test_a_dead_host_frees_its_place_among_the_backups_of_a_partition(mesh):
 
 
 def test_the_stream_goes_on_if_the_row_of_another_backup_host_is_reused(mesh, key):
-    sender = get_engine(mesh, "host-1")._replication.backups
+    sender = get_engine(mesh, "host-1").replication.backups
     cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
     find_row(mesh, "host-1", "host-0").store = 7
 
-    sender._plan._update_hosts(sender._plan._list_running())
+    sender.plan._update_hosts(sender.plan._list_running())
     mesh.do(1, lambda _seat: cache.aset(key, "new"))
     mesh.simulator.advance(0.5)
 
@@ -545,14 +555,14 @@ def test_the_stream_goes_on_if_the_row_of_another_backup_host_is_reused(mesh, ke
 
 def test_a_backup_that_followed_an_earlier_log_cannot_resume(mesh):
     engine, host = get_engine(mesh, "host-0"), get_engine(mesh, "host-1").me
-    sender, ledger = engine._replication.backups, engine.recovery.ledger
-    backup = sender._plan.backups[host.host_id]
+    sender, ledger = engine.replication.backups, engine.recovery.ledger
+    backup = sender.plan.backups[host.host_id]
     tokens = {partition: ledger.read_token(partition) for partition in backup.kept}
     assert backup.kept == ledger.find_resumable(host.store, tokens)[0]
 
     for segment, cursor in backup.cursors.items():
         backup.cursors[segment] = cursor._replace(log_id=cursor.log_id + 1)
-    sender._plan.record_progress()
+    sender.plan.record_progress()
 
     assert set() == ledger.find_resumable(host.store, tokens)[0]
 
@@ -567,16 +577,14 @@ def test_a_backup_is_obsolete_if_another_host_has_received_its_partition_since(
     mesh, is_leaving, is_later
 ):
     engine, dead = get_engine(mesh, "host-0"), get_store_id(mesh, "host-1")
-    manager, context = engine._manager, Mock()
+    manager = engine.manager
     partitions = manager.ownership.list_assigned()[:1]
     finish(manager.release(partitions * is_leaving, 7, 0))
     manager.store.backups.since[partitions[0]] = 3 if is_later else 1
-    orphans = Orphans(context, manager, engine._cluster, Mock(), None)
     theirs = pack(partitions), bytes([BackupState.COMPLETE]), encode_words([2])
 
-    orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
+    (reply,) = mesh.deliver(0, CompareBackups(1, 0, 7, dead, 1, *theirs))
 
-    _, reply = context.reply.call_args.args
     assert partitions * is_later == unpack(reply.obsolete)
     assert partitions * (not is_later) == unpack(reply.unmerged)
 
@@ -586,13 +594,13 @@ def test_a_backup_is_obsolete_if_another_host_has_received_its_partition_since(
 )
 def test_a_paused_host_yields_even_to_a_smaller_side(mesh, was_paused):
     engine, other = get_engine(mesh, "host-1"), get_store_id(mesh, "host-0")
-    store = engine._manager.store
-    version = store.new_version(engine._context.wall_ns)
+    store = engine.manager.store
+    version = store.new_version(engine.context.wall_ns)
     if was_paused:
-        store.shared.trusted_until = engine._context.now - 1.0
+        store.shared.trusted_until = engine.context.now - 1.0
 
     message = HostReplaced(1, 0, other, version, (other,))
-    engine._replication._returns._stop_serving(None, message)
+    mesh.deliver(1, message)
 
     assert was_paused == (mesh.held("host-1") == 0)
 
@@ -616,7 +624,7 @@ def test_a_restart_orphans_backups_only_if_every_host_can_check_them(
     mesh, replication_enabled
 ):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
-    engine._manager.ownership.replication_enabled, term = (
+    engine.manager.ownership.replication_enabled, term = (
         replication_enabled,
         row.term + 1,
     )
@@ -628,6 +636,6 @@ def test_a_restart_orphans_backups_only_if_every_host_can_check_them(
         first_term=term,
     )
 
-    finish(engine._replication.terms._record_term(message))
+    mesh.deliver(0, message)
 
     assert replication_enabled == any(engine.recovery.ledger.find_orphaned())

@@ -8,12 +8,18 @@ from itertools import count
 import pytest
 
 from meshcache.engine.replication.backup_plan import BackupPlan
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.host.pressure import warn_if_displaced, warn_if_too_small
-from meshcache.model import host_id_of
 from meshcache.store.backups import Lag
 from meshcache.store.displaced import count_evictions
+from meshcache.store.partitions import pack
+from meshcache.wire.replication import (
+    AssignBackups,
+    DescribeBackups,
+    SkipBackup,
+    Writer,
+)
+from tests.engine.stalls import stall_calls
 
 VALUE = bytes(1000)
 
@@ -137,7 +143,7 @@ def overwrite_log(mesh):
     """Write past the backup of host-0 until its log is lost, and return the keys."""
     keys = [k for n in range(1000) if mesh.host_of(k := b"c\0%d" % n) == "host-0"]
     store = mesh.places["host-0"].store
-    context = mesh.simulator.seats[0].machine._context
+    context = mesh.simulator.seats[0].machine.context
     for key in keys:
         list(store.write(key, mesh.hash(key), VALUE, context.now + 99, *context.clock))
     return keys
@@ -152,7 +158,7 @@ def test_a_backup_that_has_lost_the_log_needs_no_assignment(world, monkeypatch):
     mesh.start(2, hosts=2)
     mesh.simulator.advance(0.2)
     engine = mesh.simulator.seats[0].machine
-    monkeypatch.delattr(BackupSender, "_assign")
+    stall_calls(monkeypatch, AssignBackups)
 
     keys = overwrite_log(mesh)
     mesh.simulator.advance_until(lambda: not count_lag(engine), within=5.0, every=0.01)
@@ -169,15 +175,15 @@ def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkey
     ledger, other = engine.recovery.ledger, mesh.places["host-1"].store.shared.host
     owned = filter(store.shared.is_served, range(PARTITIONS))
     tokens = {partition: ledger.read_token(partition) for partition in owned}
-    monkeypatch.delattr(BackupSender, "_send_description")
+    stall_calls(monkeypatch, DescribeBackups)
     monkeypatch.delattr(BackupPlan, "_choose_hosts")
 
     overwrite_log(mesh)
     mesh.simulator.advance_until(
-        lambda: engine._context.counters.backups_restarted, within=5.0, every=0.0002
+        lambda: engine.context.counters.backups_restarted, within=5.0, every=0.0002
     )
 
-    engine._replication.backups._plan._count_protected()  # As after any other change.
+    engine.replication.backups.plan._count_protected()  # As after any other change.
     assert engine.complete
     assert count_lag(engine)
     assert ledger.find_resumable(other, tokens)[0] < tokens.keys()
@@ -222,20 +228,32 @@ def test_a_skipped_delete_reaches_a_backup_that_has_lost_the_log(world, moment):
     mesh.simulator.advance(0.5)
     owner, *others = (place.store for place in mesh.places.values())
     (backup,) = (store for store in others if store.get_any_state(key, 0.0))
-    terms, sender = engine._replication.terms, engine._replication.backups
-    version = owner.new_version(engine._context.wall_ns)
-    list(owner.write(key, mesh.hash(key), None, 0.0, *engine._context.clock))
+    sender = engine.replication.backups
+    version = owner.new_version(engine.context.wall_ns)
+    list(owner.write(key, mesh.hash(key), None, 0.0, *engine.context.clock))
     overwrite_log(mesh)
 
     if moment == "after":
         sender.poll()
-    terms._restart_unlogged(version, [partition_of(mesh.hash(key))])
+    row = owner.backups.find_row(backup.shared.host)
+    if moment == "before":  # The skip has ended already.
+        row.lag = Lag.SKIPPED
+    partitions = pack([partition_of(mesh.hash(key))])
+    mesh.deliver(
+        0,
+        SkipBackup(
+            1,
+            0,
+            silent=row.store,
+            version=version,
+            partitions=partitions,
+            writer=int(Writer.LOCAL),
+        ),
+    )
     if moment == "before":
-        owner.backups.find_row(backup.shared.host).lag = Lag.REPAIRING
-    else:
-        terms.skip(backup.shared.host, lambda _is_skipped: None)
+        row.lag = Lag.REPAIRING
     if moment == "during":
-        list(sender._read(sender._plan.backups[host_id_of(backup.shared.host)]))
+        sender.poll()
     mesh.simulator.advance(3.0)
 
     assert mesh.settled()

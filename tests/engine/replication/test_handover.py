@@ -8,7 +8,6 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import Ownership
 from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.follower import FlowControl
-from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import Departures, StreamSource
 from meshcache.engine.roles import TERM_SECONDS
 from meshcache.hashing import PARTITIONS
@@ -23,6 +22,7 @@ from meshcache.store.shared import Role
 from meshcache.store.store import Store
 from meshcache.wire.messages import Status, Verb, When
 from meshcache.wire.requests import AWAY, READ, READ_WAIT, decode_reply, encode_request
+from tests.engine.stalls import claim_without_copying
 
 pytestmark = pytest.mark.slow
 
@@ -56,14 +56,22 @@ def values(mesh, index):
 @pytest.fixture
 def slow_handover(monkeypatch):
     """Let a part have few entries, and the next one take its time."""
+    create = FlowControl.__init__
+
+    def create_slow(flow, context, bandwidth):
+        create(flow, context, bandwidth)
+        flow.node = context, bandwidth
 
     def allowed(flow):
-        return 100 * (flow._context.now >= flow._bandwidth.snapshots_resume_at)
+        context, bandwidth = flow.node
+        return 100 * (context.now >= bandwidth.snapshots_resume_at)
 
     def charge(flow, size):
+        context, bandwidth = flow.node
         if size:
-            flow._bandwidth.snapshots_resume_at = flow._context.now + 0.05
+            bandwidth.snapshots_resume_at = context.now + 0.05
 
+    monkeypatch.setattr(FlowControl, "__init__", create_slow)
     monkeypatch.setattr(FlowControl, "snapshot_bytes", property(allowed))
     monkeypatch.setattr(FlowControl, "charge", charge)
 
@@ -71,7 +79,7 @@ def slow_handover(monkeypatch):
 @pytest.fixture
 def taken_first(monkeypatch, slow_handover):
     """Let partitions be taken over before they are copied, as those that change are."""
-    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
+    claim_without_copying(monkeypatch)
 
 
 def test_a_joining_host_receives_its_share(world):
@@ -91,7 +99,7 @@ def test_a_node_waits_to_meet_listed_hosts_before_opening_partitions(world):
     filled(mesh, 4, hosts=2)
     hosts = {mesh.places[f"host-{n}"].store.shared.host: 1 for n in range(2)}
     (seat,) = mesh.simulator.start(1, seeds=(), hosts=5)
-    assert [] == list(seat.machine._manager.update_hosts(hosts, ()))
+    assert [] == list(seat.machine.manager.update_hosts(hosts, ()))
     mesh.simulator.advance(3.0)
     mesh.find_each_other()
     mesh.simulator.advance_until(
@@ -317,7 +325,7 @@ def test_a_sibling_continues_a_handover_after_its_node_dies(world, taken_first):
     movers = [
         i
         for i in here
-        if mesh.simulator.seats[i].machine._replication.arrivals._backfills
+        if mesh.simulator.seats[i].machine.replication.arrivals.backfills.running
     ]
     assert 1 == len(movers)
     mesh.simulator.crash(movers[0])
@@ -438,7 +446,7 @@ def test_a_handover_asks_a_sibling_of_a_silent_node(world, monkeypatch, dumb):
     filled(mesh, 4, hosts=2)
 
     def serve_but_one(self, route, message):
-        here = self._context is mesh.simulator.seats[dumb].machine._context
+        here = self._context is mesh.simulator.seats[dumb].machine.context
         if not here:
             serve(self, route, message)
 
@@ -522,7 +530,7 @@ def test_releasing_an_incomplete_partition_reports_an_unknown_history(world):
     """Only the mover knows what was removed where the partition comes from."""
     mesh = world()
     mesh.start(1, hosts=1)
-    manager, wall = mesh.simulator.seats[0].machine._manager, 1_800_000_000 * 10**9
+    manager, wall = mesh.simulator.seats[0].machine.manager, 1_800_000_000 * 10**9
 
     def done(steps):
         while True:

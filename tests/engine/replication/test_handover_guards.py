@@ -6,27 +6,29 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshcache.engine.replication import arrivals
+from meshcache.engine.replication import arrivals, claims
 from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.follower import Follower
-from meshcache.engine.replication.merging import encode_release
-from meshcache.engine.replication.promotion import Promotions
+from meshcache.engine.replication.merging import ReleasedPartitions, encode_release
 from meshcache.engine.replication.source import (
     RECEIVER_STALL_TIMEOUT,
     Departures,
     StreamSource,
 )
+from meshcache.engine.replication.terms import Terms
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.runtime.runtime import Outage
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.purge import remove_keys
-from meshcache.wire.blocks import BlockRecord
+from meshcache.wire.blocks import LOGGED, BlockRecord
 from meshcache.wire.messages import ClaimPartitions, Status, Verb, When
 from meshcache.wire.replication import SNAPSHOT_DONE
 from tests.engine.calls import settle, start
 from tests.engine.invalidation.test_outbox import split
+from tests.engine.stalls import claim_without_copying, returning
+from tests.engine.sweep import Hold
 
 KEYS = [b"c\0%d" % number for number in range(20)]
 
@@ -34,7 +36,7 @@ KEYS = [b"c\0%d" % number for number in range(20)]
 @pytest.fixture
 def lone(world, monkeypatch):
     """One host with entries. The next one claims its share before it is copied."""
-    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
+    claim_without_copying(monkeypatch)
     mesh = world()
     mesh.start(1, hosts=1)
     for key in KEYS:
@@ -66,7 +68,7 @@ def test_a_host_does_not_open_the_partitions_that_it_is_refused(lone, monkeypatc
 
 def test_a_host_refuses_a_claim_to_a_partition_that_it_still_owns(lone):
     engine = lone.simulator.seats[0].machine
-    departures = Departures(engine._context, engine._manager, engine._cluster)
+    departures = Departures(engine.context, engine.manager, engine.cluster)
 
     with pytest.raises(StopIteration) as end:
         next(departures._release(ClaimPartitions(1, 0, 7, pack([5]))))
@@ -97,7 +99,7 @@ def test_a_conditional_write_uses_the_value_of_the_previous_owner(lone, arriving
 @pytest.mark.slow
 def test_a_delete_does_not_need_the_previous_owner(lone, arriving, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(Backfill, "fetch", lambda _, keys, done: done(keys))
+        patch.setattr(Backfill, "fetch", returning((arriving,)))
         deleted = lone.do(1, lone.write, arriving, b"", Verb.DELETE)
 
     assert deleted.status in {Status.HIT, Status.MISS}
@@ -111,21 +113,18 @@ def test_a_former_sender_does_not_overwrite_the_progress_of_a_sibling(world):
     sibling = mesh.add_worker("host-0")
     mesh.simulator.advance(1.0)
     shared = mesh.places["host-0"].store.shared
-    (idle,) = (
-        sender
-        for seat in (mesh.simulator.seats[0], sibling)
-        if not (sender := seat.machine._replication.backups)._role.is_held
-    )
-    before = shared.backed_up, bytes(idle._recovery.ledger._backups)
+    engines = mesh.simulator.seats[0].machine, sibling.machine
+    (idle,) = (each for each in engines if not each.replication.sender_role.is_held)
+    before = shared.backed_up, bytes(idle.recovery.ledger._backups)
 
-    idle._plan.record_progress(changed=True)
+    idle.replication.backups.plan.record_progress(changed=True)
 
     assert before[0] > 0
-    assert before == (shared.backed_up, bytes(idle._recovery.ledger._backups))
+    assert before == (shared.backed_up, bytes(idle.recovery.ledger._backups))
 
 
 def test_a_stranded_partition_is_dropped_when_its_handover_stalls(lone):
-    manager = lone.simulator.seats[0].machine._manager
+    manager = lone.simulator.seats[0].machine.manager
     list(manager.release([5], 7, 0))  # That host never fetches it.
     manager.recovery.ledger.mark_stranded(5)
 
@@ -145,8 +144,8 @@ def test_a_backup_is_reused_without_its_log_only_if_writers_reach_it(
     mesh.start(2, hosts=2)
     mesh.simulator.advance(1.0)
     engine = mesh.simulator.seats[0].machine
-    source = StreamSource(engine._context, engine._manager, engine._cluster)
-    engine._manager.ownership.replication_enabled = replication_enabled
+    source = StreamSource(engine.context, engine.manager, engine.cluster)
+    engine.manager.ownership.replication_enabled = replication_enabled
 
     reused = source._list_useful(mesh.places["host-1"].store.shared.host)
 
@@ -215,7 +214,7 @@ def test_dormant_partitions_wait_for_the_invalidations_of_an_absence(
 
 
 def test_a_partition_whose_mover_and_source_are_gone_stops_arriving(lone):
-    manager = lone.simulator.seats[0].machine._manager
+    manager = lone.simulator.seats[0].machine.manager
     list(manager.release([5], 7, 0))
     list(manager.drop([5]))
     list(manager.receive([5], 1))
@@ -231,7 +230,8 @@ def test_other_merges_know_of_a_backfill_before_it_waits_for_a_lock(lone, monkey
     receive, are_known = Backfill.receive, []
 
     def record(backfill, release):
-        are_known.append(backfill in backfill._backfills)
+        backfills = lone.simulator.seats[1].machine.replication.arrivals.backfills
+        are_known.append(backfill in backfills.running.values())
         return receive(backfill, release)
 
     monkeypatch.setattr(Backfill, "receive", record)
@@ -242,17 +242,22 @@ def test_other_merges_know_of_a_backfill_before_it_waits_for_a_lock(lone, monkey
 
 
 @pytest.mark.slow
-def test_an_answered_claim_ends_the_silence_of_a_host(world):
+def test_an_answered_claim_ends_the_silence_of_a_host(world, monkeypatch):
+    monkeypatch.setattr(claims, "SILENCE_TIMEOUT", 2.0)
     mesh = world()
     mesh.start(2, hosts=2)
     engine = mesh.simulator.seats[0].machine
-    claimant, context = engine._replication.arrivals, engine._context
-    (peer,) = claimant._list_hosts()
-    claimant._extend_silence(peer.member.host_id, context.now)
-    claimant._claim(peer, set(), [], lambda _refused: None)
-    mesh.simulator.advance(1.5)
+    engine.liveness.ask_port = None  # A host whose port answers gets more time.
+    claim = engine.replication.arrivals.claims.claim_from_all
 
-    assert 0 == claimant._extend_silence(peer.member.host_id, context.now)
+    for is_lost in True, False, True:
+        held = Hold(mesh, *[ClaimPartitions] * is_lost)
+        answers = mesh.run_task(0, claim({7}, set(), None))
+        mesh.simulator.advance(1.2)
+        held.held.clear()
+        held.release()
+
+    assert [{7}] == [*answers[0].refusals.values()]
 
 
 @pytest.mark.slow
@@ -315,67 +320,76 @@ def test_only_a_refused_entry_is_left_out_and_removed_from_the_backup(
     lone, arriving, monkeypatch, is_valid
 ):
     engine = lone.simulator.seats[1].machine
-    (backfill,) = engine._replication.arrivals._backfills.values()
+    (backfill,) = engine.replication.arrivals.backfills.running.values()
     version, rejected = backfill.merge.version, {}
-    record = BlockRecord(arriving, b"theirs", version, 60.0, 0, 0)
-    monkeypatch.setattr(f"{Backfill.__module__}.decode_block", lambda _: [record])
+    record = BlockRecord(arriving, b"theirs", version, 60.0, LOGGED)
     backfill.merge.accepts = lambda *_: is_valid
-    backfill._on_rejected = rejected.update
+    # As after a split, each entry is checked.
+    backfill.merge.find_backlog = lambda: Cursor(7)
+    monkeypatch.setattr(
+        Terms,
+        "remove_entries",
+        lambda _, versions, **__: iter(rejected.update(versions) or ()),
+    )
 
-    list(backfill._store_checked(b""))
+    list(backfill.store([record.encode()]))
 
-    stored = backfill._store.read_version(arriving, lone.hash(arriving))
+    stored = engine.manager.store.read_version(arriving, lone.hash(arriving))
     assert is_valid == (stored == version)
     assert is_valid == (arriving not in rejected)
 
 
 @pytest.fixture
 def claimant(lone):
-    return lone.simulator.seats[0].machine._replication.arrivals
+    return lone.simulator.seats[0].machine.replication.arrivals
+
+
+def release_one_more(mesh):
+    """Return the partition, what host-1 has left of its release, and its backfills."""
+    source, receiver = (seat.machine for seat in mesh.simulator.seats)
+    more = source.ownership.list_assigned()[:1]
+    reply = encode_release(source.context, source.manager, 1, 7, more, refused=b"")
+    backfills, release = (
+        receiver.replication.arrivals.backfills,
+        ReleasedPartitions.decode(reply),
+    )
+    before = backfills.running.copy()
+    (left,) = mesh.run_task(1, backfills.accept(source.me.host_id, release, set()))
+    assert before == backfills.running
+    return {*more}, left, backfills
 
 
 @pytest.mark.slow
 def test_a_release_that_crosses_a_purge_is_claimed_again(lone, arriving, monkeypatch):
-    source, receiver = (seat.machine for seat in lone.simulator.seats)
-    claimant, refused = receiver._replication.arrivals, set()
-    (peer,), running = claimant._list_hosts(), claimant._backfills.copy()
-    more = source._manager.ownership.list_assigned()[:1]
-    reply = encode_release(source._context, source._manager, 1, 7, more, refused=b"")
     monkeypatch.setattr(Outbox, "is_catching_up", True)
 
-    claimant._on_released(peer, reply, refused.update)
+    more, left, _ = release_one_more(lone)
 
-    assert ({*more}, running) == (refused, claimant._backfills)
+    assert more == left
 
 
 @pytest.mark.slow
 def test_a_second_release_joins_the_backfill_that_is_running(lone, arriving):
-    source, receiver = (seat.machine for seat in lone.simulator.seats)
-    claimant = receiver._replication.arrivals
-    (peer,) = claimant._list_hosts()
-    more = source._manager.ownership.list_assigned()[:1]
-    reply = encode_release(source._context, source._manager, 1, 7, more, refused=b"")
+    more, _, backfills = release_one_more(lone)
 
-    claimant._on_released(peer, reply, lambda _refused: None)
-
-    (backfill,) = claimant._backfills.values()
+    (backfill,) = backfills.running.values()
     assert {*more, partition_of(lone.hash(arriving))} <= {*backfill.merge.partitions}
-    assert [] == backfill._list_other_merges()
 
 
 @pytest.mark.parametrize(("lost_at", "waiting"), [(0.0, {5}), (1.0, set())])
 def test_only_the_merge_with_a_stranger_waits_for_other_arrivals(
-    claimant, lost_at, waiting
+    lone, claimant, lost_at, waiting
 ):
-    peer = Mock(member=Mock(store=7))
-    claimant._ownership.replication_enabled, claimant._finishing = True, {5}
-    claimant._outbox.cursors.write(Cursor(7, lost_at=lost_at))
+    engine, peer = lone.simulator.seats[0].machine, Mock(member=Mock(store=7))
+    engine.ownership.replication_enabled = True
+    claimant.backfills.finishing.add(5)
+    engine.recovery.outbox.cursors.write(Cursor(7, lost_at=lost_at))
 
-    assert waiting == claimant._list_unfinished(peer)
+    assert waiting == claimant.backfills.list_unfinished(peer)
 
 
 def test_a_partition_whose_stream_has_failed_can_be_claimed(claimant):
-    promotions = claimant._promotions
+    promotions = claimant.promotions
     promotions.in_progress.update([5, 6])
 
     promotions.abandon([5])
@@ -395,8 +409,8 @@ def test_a_host_is_not_taken_for_empty_because_one_of_its_workers_is_silent(
             claim(departures, route, request)
 
     monkeypatch.setattr(Departures, "claim", ignore_at_one_worker)
-    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
-    monkeypatch.setattr(arrivals, "SILENCE_TIMEOUT", 2.0)
+    claim_without_copying(monkeypatch)
+    monkeypatch.setattr(claims, "SILENCE_TIMEOUT", 2.0)
     mesh = world()
     mesh.start(2, hosts=1)
     for key in KEYS:

@@ -6,8 +6,10 @@ from itertools import count
 
 import pytest
 
+from meshcache.engine.engine import Engine
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.replication.backup_receiver import BackupReceiver
+from meshcache.engine.replication import backup_receiver
+from meshcache.engine.replication.backup_receiver import BackupRequest
 from meshcache.engine.replication.pushes import MIN_CHECK_INTERVAL
 from meshcache.hashing import key_hash, partition_of
 from meshcache.store.entries import Entries
@@ -23,19 +25,39 @@ def stall_once(monkeypatch, owner, name, is_wanted, seconds=STALL):
     """Delay the first wanted call of a method that returns steps; return a flag."""
     method, stalled = getattr(owner, name), []
 
-    def delay(self, *args):
-        if not stalled and is_wanted(self, *args):
+    def delay(*args, **options):
+        if not stalled and is_wanted(*args):
             stalled.append(True)
             yield seconds
-        return (yield from method(self, *args))
+        return (yield from method(*args, **options))
 
     monkeypatch.setattr(owner, name, delay)
     return stalled
 
 
+def delay_request(monkeypatch, is_wanted, seconds=STALL):
+    """Have the first wanted request of an owner handled late; return a flag."""
+    receive, stalled = Engine.receive, []
+
+    def receive_late(engine, message, route, now):
+        if stalled or not (isinstance(message, BackupRequest) and is_wanted(message)):
+            return receive(engine, message, route, now)
+        stalled.append(True)
+
+        def handle():
+            context = engine.context
+            context.out = receive(engine, message, route, context.now)
+
+        engine.context.after(seconds, handle)
+        return []
+
+    monkeypatch.setattr(Engine, "receive", receive_late)
+    return stalled
+
+
 def restart_backups(mesh):
     for seat in mesh.simulator.running():
-        for backup in seat.machine._replication.backups._plan.backups.values():
+        for backup in seat.machine.replication.backups.plan.backups.values():
             if seat.host == "host-0":
                 backup.forget(backup.kept.copy())
 
@@ -47,19 +69,18 @@ def lose_owner(mesh):
 
 
 @pytest.mark.parametrize(
-    "method",
-    [
-        (BackupReceiver, "_handle"),
-        pytest.param((PartitionManager, "drop_backups"), marks=pytest.mark.release),
-    ],
+    "is_admitted", [False, pytest.param(True, marks=pytest.mark.release)]
 )
-def test_a_late_request_does_not_empty_complete_backups(world, monkeypatch, method):
+def test_a_late_request_does_not_empty_complete_backups(
+    world, monkeypatch, is_admitted
+):
     mesh = start(world, "--")
-
-    def is_wanted(self, *request):
-        return not any(hasattr(each, "blocks") for each in request)
-
-    stalled = stall_once(monkeypatch, *method, is_wanted)
+    if is_admitted:
+        stalled = stall_once(
+            monkeypatch, PartitionManager, "drop_backups", lambda *_: True
+        )
+    else:
+        stalled = delay_request(monkeypatch, lambda r: not hasattr(r, "blocks"))
     restart_backups(mesh)
     mesh.simulator.advance_until(lambda: bool(stalled), within=5.0)
     mesh.simulator.advance(STALL + 0.1)
@@ -75,13 +96,19 @@ def test_a_late_push_does_not_revive_a_deleted_key(world, monkeypatch, is_admitt
     mesh = start(world, "--")
     key = next(key for key in KEYS if mesh.host_of(key) == "host-0")
 
-    def has_key(_self, request, *_):
-        return key in b"".join(getattr(request, "blocks", ()))
+    def has_key(blocks):
+        return key in b"".join(blocks)
 
     # An overtaken batch costs the backups of all its keys, until they are sent again.
     mesh.simulator.advance(MIN_CHECK_INTERVAL + 1)
-    name = "_store_blocks" if is_admitted else "_handle"
-    stalled = stall_once(monkeypatch, BackupReceiver, name, has_key)
+    if is_admitted:
+        stalled = stall_once(
+            monkeypatch, backup_receiver, "store_blocks", lambda *args: has_key(args[2])
+        )
+    else:
+        stalled = delay_request(
+            monkeypatch, lambda r: has_key(getattr(r, "blocks", ()))
+        )
     mesh.do(0, mesh.write, key, b"deleted later")
     mesh.simulator.advance_until(lambda: bool(stalled), within=MIN_CHECK_INTERVAL + 1)
     mesh.do(0, mesh.write, key, b"", Verb.DELETE)
@@ -96,11 +123,7 @@ def test_a_late_push_does_not_revive_a_deleted_key(world, monkeypatch, is_admitt
 
 def delete_during_push(mesh, monkeypatch, key, write):
     """Delete *key*, and drop its backup's tombstone before the last push is stored."""
-
-    def has_blocks(_self, request):
-        return getattr(request, "blocks", ())
-
-    stalled = stall_once(monkeypatch, BackupReceiver, "_handle", has_blocks, 0.5)
+    stalled = delay_request(monkeypatch, lambda r: getattr(r, "blocks", ()), 0.5)
     write()
     mesh.simulator.advance_until(
         lambda: bool(stalled), within=MIN_CHECK_INTERVAL + 1, every=0.01

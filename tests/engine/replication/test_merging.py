@@ -6,7 +6,7 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication import merging, replication
-from meshcache.engine.replication.arrivals import Arrivals
+from meshcache.engine.replication.backfills import Backfills
 from meshcache.engine.replication.source import Departures
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
@@ -62,11 +62,11 @@ def test_a_host_that_was_just_heard_may_refute_its_death_during_a_reunion(
 ):
     mesh = fill(world(), 3, 3)
     seat, accused, _ = mesh.simulator.seats
-    cluster = seat.machine._cluster
+    cluster = seat.machine.cluster
     with monkeypatch.context() as moment:
         moment.setattr(replication, "find_unmerged", lambda *_: [*range(PARTITIONS)])
         moment.setattr(type(cluster.peers), "list_on_host", lambda *_: [])
-        last_contact = seat.machine._context.now - silence
+        last_contact = seat.machine.context.now - silence
         cluster.hosts.losing.emit(accused.machine.me.store, last_contact)
     mesh.simulator.advance(5.0)
 
@@ -126,16 +126,21 @@ def test_a_host_that_joins_in_a_split_gets_earlier_tags_of_the_other_side(world)
 def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(world, monkeypatch):
     mesh = isolate_host_2(world, replicas=1)
     call(mesh, 2, "aset_many", dict.fromkeys(KEYS, "old"), name="late", mode="raise")
-    finish, crossed = Arrivals._finish_backfill, set()
+    finish, crossed = Backfills.finish, set()
+    engines = {
+        s.machine.replication.arrivals.backfills: s.machine
+        for s in mesh.simulator.seats
+    }
 
-    def claim_again_and_finish(arrivals, host_id):
-        if (arrivals, host_id) not in crossed:
-            crossed.add((arrivals, host_id))
-            (peer,) = arrivals._peers.list_on_host(host_id)
-            arrivals._claim(peer, set(range(PARTITIONS)), [], lambda _refused: None)
-        finish(arrivals, host_id)
+    def claim_again_and_finish(backfills, host_id):
+        if (backfills, host_id) not in crossed:
+            crossed.add((backfills, host_id))
+            engine = engines[backfills]
+            claims = engine.replication.arrivals.claims
+            engine.context.run(claims.claim_from_all(set(), {host_id}, None))
+        return finish(backfills, host_id)
 
-    monkeypatch.setattr(Arrivals, "_finish_backfill", claim_again_and_finish)
+    monkeypatch.setattr(Backfills, "finish", claim_again_and_finish)
     recover(mesh)
 
     assert count_old(mesh, 0, "late") == len(KEYS)

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.operations import writes
 from meshcache.wire.requests import INVALIDATE
 from tests.engine.invalidation.test_outbox import KEYS, call, fill, key_on
 from tests.engine.replication.test_two_holders import find_keys, stop_stream
+from tests.engine.stalls import stop_backups
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def test_the_writes_of_a_job_outlive_their_owner(world, monkeypatch, host):
     job = add_job(mesh, host)
 
     with monkeypatch.context() as patch:
-        patch.setattr(BackupSender, "_advance", lambda *_: None)
+        stop_backups(patch)
         for key in KEYS:
             call(mesh, job, "aset", key, "new")
         call(mesh, job, "adelete_many", KEYS, name="other")

@@ -9,6 +9,7 @@ from meshcache.engine.replication.backup_sender import MAX_REGROUP_DELAY
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.wire.messages import Verb
+from meshcache.wire.replication import AssignBackups
 from tests.engine.replication.test_zones import (
     KEYS,
     delete_some,
@@ -17,6 +18,7 @@ from tests.engine.replication.test_zones import (
     settle,
     start,
 )
+from tests.engine.stalls import stall_calls, stop_backups, stop_takeovers
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +59,8 @@ def test_a_new_host_waits_until_the_holder_of_a_backup_knows_of_the_death(world)
     mesh.stop_host("host-0", silent=True)
     new = join(mesh)
     mesh.simulator.advance(0.1)
-    mesh.simulator.seats[1].machine._cluster.hosts._changing = True  # Keeps its list.
+    # It keeps its list of hosts.
+    mesh.simulator.seats[1].machine.joining.is_finished = lambda: False
     mesh.simulator.advance(10.0)
 
     store = mesh.places[new.host].store
@@ -101,12 +104,12 @@ def test_an_owner_that_was_only_paused_during_a_join_takes_its_backups_back(worl
 
 
 @pytest.mark.release
-def test_a_delete_right_after_a_join_reaches_the_backup_of_before(world):
+def test_a_delete_right_after_a_join_reaches_the_backup_of_before(world, monkeypatch):
     mesh = start(world, "---")
     theirs = [key for key in KEYS if mesh.host_of(key) == "host-0"]
     for seat in mesh.simulator.running():
         if seat.host == "host-0":  # As if it died just before its next push.
-            seat.machine._replication.backups._advance = lambda _backup: None
+            stop_backups(monkeypatch, seat.machine)
     join(mesh)
     for key in theirs:
         mesh.do(1, mesh.write, key, b"", Verb.DELETE)
@@ -117,12 +120,10 @@ def test_a_delete_right_after_a_join_reaches_the_backup_of_before(world):
 
 
 @pytest.mark.release
-def test_a_backup_that_was_replaced_long_ago_is_not_used(world):
+def test_a_backup_that_was_replaced_long_ago_is_not_used(world, monkeypatch):
     mesh = start(world, "---")
-    for seat in mesh.simulator.running():
-        if seat.host == "host-0":  # It never tells the earlier holders.
-            sender = seat.machine._replication.backups
-            sender._assign = lambda backup, _peer: setattr(backup, "busy", False)
+    (owner,) = list_engines(mesh, "host-0")
+    stall_calls(monkeypatch, AssignBackups, by=owner)  # It tells no earlier holder.
     join(mesh)
     mesh.simulator.advance(40.0)
     expected = delete_some(mesh, 1)
@@ -142,10 +143,10 @@ def list_engines(mesh, host):
     return [seat.machine for seat in mesh.simulator.running() if seat.host == host]
 
 
-def drain_slowly(mesh):
+def drain_slowly(mesh, monkeypatch):
     """Shut host-2 down, which has to wait, because host-0 takes nothing over."""
     for engine in list_engines(mesh, "host-0"):
-        engine._replication.arrivals._claiming = True
+        stop_takeovers(monkeypatch, engine)
     mesh.drain_host("host-2")
     mesh.simulator.advance(0.5)
 
@@ -172,11 +173,13 @@ def test_a_host_that_stops_before_a_death_is_declared_costs_no_entry(
     assert read_all(mesh, 1) == expected
 
 
-def test_a_stopping_host_counts_the_backups_of_a_dead_one_as_remaining(world):
+def test_a_stopping_host_counts_the_backups_of_a_dead_one_as_remaining(
+    world, monkeypatch
+):
     mesh = start(world, "---")
     mesh.stop_host("host-0")
     for engine in list_engines(mesh, "host-1"):
-        engine._replication.arrivals._claiming = True
+        stop_takeovers(monkeypatch, engine)
     states, (leaver,) = mesh.states("host-2"), list_engines(mesh, "host-2")
     mesh.drain_host("host-2")
     mesh.simulator.advance(7.0)
@@ -185,12 +188,14 @@ def test_a_stopping_host_counts_the_backups_of_a_dead_one_as_remaining(world):
 
 
 @pytest.mark.release
-def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(world):
+def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(
+    world, monkeypatch
+):
     mesh = start_long_ago(world, "---")
     theirs = [key for key in KEYS if mesh.host_of(key) == "host-0"][::2]
     for engine in list_engines(mesh, "host-0"):  # As if it died before its next push.
-        engine._replication.backups._advance = lambda _backup: None
-    drain_slowly(mesh)
+        stop_backups(monkeypatch, engine)
+    drain_slowly(mesh, monkeypatch)
     for key in theirs:
         mesh.do(1, mesh.write, key, b"", Verb.DELETE)
     mesh.stop_host("host-0")
@@ -200,9 +205,11 @@ def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(worl
 
 
 @pytest.mark.release
-def test_a_stopping_host_drops_the_backups_that_their_owner_has_moved(world):
+def test_a_stopping_host_drops_the_backups_that_their_owner_has_moved(
+    world, monkeypatch
+):
     mesh = start_long_ago(world, "---")
-    drain_slowly(mesh)
+    drain_slowly(mesh, monkeypatch)
     mesh.simulator.advance(MAX_REGROUP_DELAY)
     assert 0 == mesh.states("host-2")[State.BACKUP]
     overwrite_some(mesh)

@@ -41,7 +41,7 @@ def test_a_backup_is_promoted_with_the_last_writes_and_without_a_copy(world):
     owned, received = mesh.held("host-0"), stat(mesh, 1, "replication_bytes_received")
     mesh.simulator.leave(0)  # The worker that has sent the backups exits first.
     is_drained, store = retire(mesh, 2), mesh.places["host-0"].store
-    clock = mesh.simulator.seats[2].machine._context.clock
+    clock = mesh.simulator.seats[2].machine.context.clock
     for key, value in (changed, b"new"), (deleted, None):
         list(store.write(key, mesh.hash(key), value, float("inf"), *clock))
     mesh.simulator.advance_until(is_drained, within=10.0)
@@ -61,7 +61,7 @@ def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
     deleted, *hot = keys[-20:]
     for key in deleted, *hot:
         mesh.do(0, mesh.read, key)
-    manager = mesh.simulator.seats[0].machine._manager
+    manager = mesh.simulator.seats[0].machine.manager
     left = mesh.stop_worker(mesh.simulator.seats[0])
     mesh.simulator.advance_until(
         lambda: stat(mesh, 1, "entries_arrived") > 30, within=10.0, every=0.001
@@ -187,8 +187,8 @@ def test_a_partition_invalidated_during_its_copy_stays_invalid(world):
     join(mesh, hosts=2)
     key = some_copied(mesh)[0]
     engine = mesh.simulator.seats[0].machine
-    engine._manager.store.invalidate_partitions(
-        [partition_of(mesh.hash(key))], engine._context.wall_ns
+    engine.manager.store.invalidate_partitions(
+        [partition_of(mesh.hash(key))], engine.context.wall_ns
     )
     mesh.simulator.advance_until(mesh.settled, within=20.0)
 

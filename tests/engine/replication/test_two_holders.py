@@ -8,7 +8,6 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication.backup_host import BackupHost
-from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.requests import immediate
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
@@ -16,10 +15,15 @@ from meshcache.model import State
 from meshcache.operations.remote import backups
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.partitions import State as PartitionState
+from meshcache.store.partitions import unpack
 from meshcache.store.store import LockUnavailable, Store
+from meshcache.store.stream import StreamReader
+from meshcache.wire.replication import AssignBackups
 from meshcache.wire.requests import BUSY, LATE
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History
+from tests.engine.stalls import stop_pushes
+from tests.engine.sweep import Hold
 from tests.writes import WRITES
 
 pytestmark = pytest.mark.slow
@@ -34,7 +38,7 @@ def mesh(world):
 
 def stop_stream(monkeypatch):
     """Leave it to the writers to reach the backups."""
-    monkeypatch.setattr(BackupSender, "_list_changed", lambda *_: [])
+    monkeypatch.setattr(StreamReader, "has_changes", lambda *_: False)
 
 
 def read_stores(mesh, full):
@@ -152,7 +156,7 @@ def refuse_changes(monkeypatch, status):
         yield
 
     monkeypatch.setattr(immediate, "accept_changes", refuse)
-    monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
+    stop_pushes(monkeypatch)
 
 
 def read_after_crash(mesh, keys):
@@ -204,7 +208,7 @@ def test_the_failures_of_an_owners_own_writer_do_not_cost_the_backups(
     mesh, monkeypatch
 ):
     own, other, *rest = find_keys(mesh, "host-1", "host-2")
-    monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
+    stop_pushes(monkeypatch)
 
     with monkeypatch.context() as patch:
         patch.setattr(Runtime, "is_silent", lambda r, host: host != r.store.shared.host)
@@ -391,7 +395,7 @@ def test_a_host_that_restarts_at_once_and_crashes_again_costs_no_entry(
     call(mesh, "host-0", "aset_many", dict.fromkeys(range(90), "old"))
     call(mesh, "host-0", "adelete_many", range(30))
     mesh.stop_host("host-1", silent=True)
-    monkeypatch.setattr(BackupSender, "_push", lambda *_: None)  # A long snapshot.
+    stop_pushes(monkeypatch)  # A long snapshot.
     mesh.add_worker("host-1")
     mesh.simulator.advance_until(lambda: mesh.held("host-1"), within=9.0, every=0.002)
     mesh.simulator.advance(seconds)
@@ -445,13 +449,16 @@ def test_a_backup_that_became_unwanted_during_its_assignment_is_dropped(world):
     mesh = world(replicas=1)
     mesh.start(3, hosts=3)
     mesh.simulator.advance(1.0)
-    sender = mesh.simulator.seats[0].machine._replication.backups
-    backup, other = sender._plan.backups.values()
-    wanted, peer = backup.wanted, sender._peers.find_usable(backup.host_id)
+    sender = mesh.simulator.seats[0].machine.replication.backups
+    backup, other = sender.plan.backups.values()
+    wanted, assignments = backup.wanted, Hold(mesh, AssignBackups, by="host-0")
 
-    backup.wanted, backup.busy = wanted | other.wanted, True
-    sender._assign(backup, peer)
+    backup.wanted = wanted | other.wanted
+    backup.require_assignment()
+    mesh.simulator.advance_until(lambda: assignments.held, within=3.0, every=0.005)
+    assert len(wanted) < len(unpack(assignments.messages[0].partitions))
     backup.wanted = wanted
+    assignments.release()
     mesh.simulator.advance(3.0)
 
     assert (

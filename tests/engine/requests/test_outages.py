@@ -7,7 +7,6 @@ from contextlib import suppress
 import pytest
 
 from meshcache.config.timers import THROTTLED_SECONDS
-from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.wire.requests import DROP
@@ -20,6 +19,7 @@ from tests.engine.invalidation.test_outbox import (
     operation,
     stats,
 )
+from tests.engine.stalls import stop_takeovers
 
 pytestmark = pytest.mark.slow
 
@@ -174,7 +174,7 @@ def test_the_retries_for_a_key_without_an_owner_end_with_the_timeout(
     mesh = world()
     mesh.start(3, hosts=3)
     key = key_on(mesh, "host-1")
-    monkeypatch.setattr(Arrivals, "_acquire", lambda *_: None)  # Nobody takes over.
+    stop_takeovers(monkeypatch)  # Nobody takes over.
     mesh.stop_host("host-1")
     mesh.simulator.advance(15.0)
 

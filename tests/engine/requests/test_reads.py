@@ -161,7 +161,7 @@ def test_a_cancelled_request_releases_its_lease(host):
 
 def test_leases_of_a_departed_member_are_released(host):
     assert LEASED == host.take()[0]
-    host.engine._requests.loads.drop_member(CALLER)
+    host.engine.requests.loads.drop_member(CALLER)
 
     assert LEASED == host.take(OTHER)[0]
 

@@ -76,5 +76,5 @@ def test_a_node_that_is_slow_to_report_is_omitted_but_not_avoided(world):
     ours.simulator.advance_until(lambda: bool(outcomes), within=5.0)
 
     assert [Reports(((here.machine.me.node_id, b"1"),))] == outcomes
-    peer = here.machine._cluster.peers.get(there.machine.me.node_id)
+    peer = here.machine.cluster.peers.get(there.machine.me.node_id)
     assert peer.usable

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from meshcache.hashing import key_hash, partition_of
@@ -71,7 +73,7 @@ def test_one_waiter_takes_over_from_a_dead_host_with_waiters_of_its_own(
 def test_a_waiter_goes_on_waiting_when_only_its_link_has_broken(mesh):
     waiter = start_waiter(mesh)
     caller = mesh.simulator.seats[2].machine.me.node_id
-    find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
+    find_upstream(mesh, 2).machine.requests.loads.drop_member(caller)
     mesh.simulator.advance(2.5)
 
     assert (waiter, mesh.loads[mesh.key]) == ([b"first"], 1)
@@ -84,7 +86,7 @@ def test_a_waiter_that_has_asked_again_takes_over_with_a_whole_lease(mesh):
     mesh.begin(2, mesh.load, key, lambda: b"second", 15.0)
     mesh.simulator.advance(20.0)
     caller = mesh.simulator.seats[2].machine.me.node_id
-    find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
+    find_upstream(mesh, 2).machine.requests.loads.drop_member(caller)
     mesh.simulator.crash(0)
     mesh.simulator.advance(5.0)
     late = mesh.begin(1, mesh.load, key, lambda: b"third", 1.0)
@@ -105,7 +107,7 @@ def test_a_waiter_that_has_asked_again_times_out_on_time(mesh, left):
     waiter = mesh.begin(2, wait)
     mesh.simulator.advance(5.0 - left)
     caller = mesh.simulator.seats[2].machine.me.node_id
-    find_upstream(mesh, 2).machine._requests.loads.drop_member(caller)
+    find_upstream(mesh, 2).machine.requests.loads.drop_member(caller)
     mesh.simulator.advance(left - 0.1)
     assert waiter == []
     mesh.simulator.advance(0.2)
@@ -126,13 +128,14 @@ def test_reads_and_counters_wait_for_an_arriving_entry(mesh, monkeypatch):
     mesh.do(0, mesh.read, key)
     engine = find_upstream(mesh, 0).machine
 
-    def fetch(keys, then):
+    def fetch(keys):
         assert [*keys] == [key]
-        write = store.write(key, hashed, b"\7", float("inf"), *engine._context.clock)
-        engine._context.run(write, lambda _: then(()))
+        yield from store.write(key, hashed, b"\7", float("inf"), *engine.context.clock)
+        return ()
 
-    monkeypatch.setattr(engine._requests.waiting, "_fetch", fetch)
-    monkeypatch.setattr(type(engine._cluster.hosts), "reconcile", lambda _: None)
+    source = Mock(fetch=fetch, merge=Mock(histories={partition_of(hashed)}))
+    engine.replication.arrivals.backfills.running[b"source"] = source
+    monkeypatch.setattr(type(engine.cluster.hosts), "reconcile", lambda _: None)
     store.shared.floors[partition_of(hashed)] |= ARRIVING_BIT
 
     assert mesh.do(0, mesh.read, key) == b"\7"

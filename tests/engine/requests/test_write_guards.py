@@ -6,7 +6,6 @@ import pytest
 
 from meshcache.engine.ops import SelectUpstreams
 from meshcache.engine.replication.follower import Follower
-from meshcache.engine.replication.promotion import Promotions
 from meshcache.hashing import partition_of
 from meshcache.operations.remote import writes
 from meshcache.operations.remote.reads import read_remote
@@ -18,6 +17,7 @@ from meshcache.wire.messages import Status, Verb
 from tests.engine.calls import KEYS, start
 from tests.engine.replication.test_failover_guards import encode
 from tests.engine.replication.test_two_holders import time_call
+from tests.engine.stalls import claim_without_copying
 
 pytestmark = pytest.mark.slow
 
@@ -70,7 +70,7 @@ def test_a_bulk_read_misses_a_key_whose_delete_is_queued(world):
     mesh = start(world)
     key, engine = mesh.key_on("host-1"), mesh.simulator.seats[0].machine
     mesh.do(0, mesh.write, key, b"old")
-    later = engine._context.clock._replace(now=engine._context.now + 1)
+    later = engine.context.clock._replace(now=engine.context.now + 1)
     list(engine.recovery.outbox.queue_keys([key], later))
 
     def consume(_indexes, items):
@@ -95,7 +95,7 @@ def test_a_first_attempt_waits_for_its_connection(world):
 
 @pytest.mark.parametrize("method", ["aadd", "aget"])
 def test_a_key_that_its_previous_owner_lacks_is_absent(world, monkeypatch, method):
-    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
+    claim_without_copying(monkeypatch)
     monkeypatch.setattr(Follower, "advance", lambda _: None)  # No entries arrive.
     mesh = world()
     mesh.start(1, hosts=1)

@@ -129,7 +129,7 @@ def diagnose(_request):
             "members": Counter(member.state.name for member in node.members()),
             "avoided": [
                 peer.member.address
-                for peer in node._runtime._engine._cluster.peers
+                for peer in node._runtime.upstreams._peers
                 if peer.avoided
             ],
             "entries": node.stats()["store"]["entries"],

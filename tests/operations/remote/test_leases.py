@@ -101,7 +101,7 @@ def test_threads_that_share_a_connection_all_wait_for_a_slow_load(hosts, until):
 
 
 def test_a_waiter_reconnects_and_its_old_request_is_dropped(hosts, until):
-    loads = hosts.owner._runtime._engine._requests.loads
+    loads = hosts.owner._runtime._engine.requests.loads
     with hosts.loading("shared") as pool:
         waiter = pool.submit(hosts.wait)
         until(hosts.count_waiting)
