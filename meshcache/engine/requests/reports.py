@@ -28,7 +28,7 @@ class ReportCollector:
         self._context = context
         self._peers = cluster.peers
         self._calls = cluster.calls
-        self._report = Future[bytes]()
+        self._report: Future[bytes] = Future()
         self._waiters = 0
         self._deadline = 0.0
 
