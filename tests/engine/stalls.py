@@ -52,15 +52,15 @@ def stop_backups(patch, *engines):
     patch.setattr(BackupHost, "busy", property(is_busy, busy.__set__))
 
 
-def stall_calls(patch, *kinds, by=None):
+def stall_calls(patch, *kinds, by=()):
     """Keep calls from being sent, so that they do not time out either.
 
-    Return the list of those calls. *by* is the engine that makes them, or None for any.
+    Return the list of those calls. Only those of the engines *by* stall, if given.
     """
     ask, stalled = Calls.ask, []
 
     def ask_or_stall(calls, peer, build, **options):
-        is_chosen = by is None or calls is by.cluster.calls
+        is_chosen = not by or any(calls is engine.cluster.calls for engine in by)
         if is_chosen and isinstance(message := build(0, 0), kinds):
             stalled.append(message)
             while Calls.ask is not ask:

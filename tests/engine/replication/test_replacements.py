@@ -122,8 +122,8 @@ def test_a_delete_right_after_a_join_reaches_the_backup_of_before(world, monkeyp
 @pytest.mark.release
 def test_a_backup_that_was_replaced_long_ago_is_not_used(world, monkeypatch):
     mesh = start(world, "---")
-    (owner,) = list_engines(mesh, "host-0")
-    stall_calls(monkeypatch, AssignBackups, by=owner)  # It tells no earlier holder.
+    owners = list_engines(mesh, "host-0")
+    stall_calls(monkeypatch, AssignBackups, by=owners)  # It tells no earlier holder.
     join(mesh)
     mesh.simulator.advance(40.0)
     expected = delete_some(mesh, 1)
