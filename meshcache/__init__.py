@@ -46,7 +46,7 @@ from meshcache.operations.entry import CacheEntry
 from meshcache.operations.loads.hooks import around_loads
 from meshcache.operations.lock import Lock
 from meshcache.redaction import show_keys
-from meshcache.runtime.loading.chain import tag
+from meshcache.runtime.loading.chain import tag, untracked
 from meshcache.runtime.loading.context import carry_state
 
 _default_cache = Cache("memoize")
@@ -55,7 +55,7 @@ memoize = _default_cache.memoize
 memoize_many = _default_cache.memoize_many
 """`Cache.memoize_many`, on the default node."""
 invalidate_tags = _default_cache.invalidate_tags
-"""`Cache.invalidate_tags`, for the functions of `memoize` and `memoize_many`."""
+"""`Cache.invalidate_tags`, for `memoize` and `memoize_many`, and for `tag` anywhere."""
 ainvalidate_tags = _default_cache.ainvalidate_tags
 """The async form of `invalidate_tags`."""
 
@@ -107,6 +107,7 @@ __all__ = [
     "start",
     "stop",
     "tag",
+    "untracked",
 ]
 
 

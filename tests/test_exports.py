@@ -65,6 +65,7 @@ PUBLIC = [
     "start",
     "stop",
     "tag",
+    "untracked",
 ]
 
 CACHE = [

@@ -2,14 +2,17 @@
 
 Transactions are followed on the connection, not the session: a session that is bound to
 a connection can commit long before the database does.
+
+Importing this module starts to follow them; see `operations.frameworks`. So that part
+must be cheap. It uses no event of `Engine`, with which a query takes a fifth longer.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, partial, wraps
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -22,8 +25,6 @@ from meshcache.integrations.changes import (
     LazyIndex,
     Transaction,
     iter_subclasses,
-    iter_writers,
-    track_writer,
 )
 from meshcache.integrations.statements import (
     WrittenTables,
@@ -31,12 +32,20 @@ from meshcache.integrations.statements import (
     normalize_table,
     parse_write,
 )
-from meshcache.runtime.loading.chain import skip_store_if
+from meshcache.operations.commits import (
+    Repeat,
+    Repeats,
+    iter_writers,
+    other_writers,
+    track_writer,
+)
+from meshcache.runtime.loading.chain import get_load, skip_store, skip_store_if
 
 with check_floors("sqlalchemy"):
     from sqlalchemy import Connection, Engine, Table, event, inspect, util
     from sqlalchemy.exc import MissingGreenlet
     from sqlalchemy.orm import Mapper, Session
+    from sqlalchemy.orm.session import _sessions
     from sqlalchemy.sql.util import find_tables
 
 __all__ = ["depends_on"]
@@ -54,11 +63,12 @@ _CASCADING: Final = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
 _CANCEL_GRACE: Final = 2.0
 """Seconds for which a cancelled commit still waits for the database's answer."""
 
+_STATE: Final = "_meshcache"
+"""The attribute for a connection's `Transaction`, and for a session's state."""
+
 _dependencies: Final[list[Dependency]] = []
-_transactions: Final[WeakKeyDictionary[Connection, Transaction]] = WeakKeyDictionary()
 _ending: Final[WeakKeyDictionary[Any, Transaction]] = WeakKeyDictionary()
 """Transactions by the connection object that the dialect is about to end."""
-_sessions: Final[WeakKeyDictionary[Session, _SessionState]] = WeakKeyDictionary()
 _wrapped_dialects: Final[WeakSet[Any]] = WeakSet()
 _tasks: Final[set[asyncio.Task[None]]] = set()
 """The invalidations in progress, since an event loop holds its tasks only weakly."""
@@ -91,9 +101,10 @@ def depends_on(
     Args:
         *models: mapped classes, their bases, or tables. Subclasses and many-to-many
             tables are included.
-        arguments: maps a row to the arguments of the call that depends on it, and is
-            applied to the old and the new row. Without it, and after statements that
-            are not part of a flush, all results are invalidated.
+        arguments: maps a row to the arguments of the calls that depend on it, and is
+            applied to the old and the new row. Leave out ignored ones, and optional
+            ones that may have any value. Without it, and after statements that are not
+            part of a flush, all results are invalidated.
 
     Raises:
         ConfigError: a model is not a class or table, or the function is not memoized.
@@ -114,23 +125,43 @@ def depends_on(
     return decorate
 
 
-@cache
-def _install_hooks() -> None:
-    event.listen(Engine, "before_cursor_execute", _before_statement)
-    event.listen(Engine, "after_cursor_execute", _after_statement)
+def _follow_transactions() -> None:
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Engine, name, _before_statement, insert=True)
+    for name in ("_begin_impl", "_begin_twophase_impl"):
+        _call_before(Connection, name, _before_begin)
     # A rollback invalidates too, since the driver may be in autocommit mode.
     for name in _ENDINGS:
-        event.listen(Engine, name, _before_end)
+        _call_before(Connection, f"_{name}_impl", _before_end)
+    _call_before(Session, "_identity_lookup", _before_lookup)
+    event.listen(Session, "after_transaction_create", _after_session_create)
+    event.listen(Session, "after_begin", _after_session_begin)
+    other_writers.append(_list_changed_sessions)
+
+
+def _call_before(cls: type, name: str, hook: Callable[..., None]) -> None:
+    original = getattr(cls, name)
+
+    @wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        hook(*args)
+        return original(*args, **kwargs)
+
+    setattr(cls, name, call)
+
+
+@cache
+def _install_hooks() -> None:
+    event.listen(Engine, "after_cursor_execute", _after_statement)
     for name in ("after_mapper_constructed", "mapper_configured"):
         event.listen(Mapper, name, lambda *_: _index_tables.reset())
     event.listen(Mapper, "before_update", _record_old_row)
     event.listen(Mapper, "before_delete", _record_old_row)
     event.listen(Mapper, "after_insert", _record_new_row)
     event.listen(Mapper, "after_update", _record_updated_row)
-    for name in ("after_transaction_create", "after_attach", "before_flush"):
+    for name in ("after_attach", "before_flush"):
         event.listen(Session, name, _track_session)
     event.listen(Session, "do_orm_execute", _before_session_statement)
-    event.listen(Session, "after_begin", _after_session_begin)
     skip_store_if(_has_pending_session)
 
 
@@ -222,7 +253,18 @@ def _iter_affected(
 
 
 def _open_transaction(connection: Connection) -> Transaction:
-    return _transactions.setdefault(connection, Transaction())
+    transaction: Transaction | None = vars(connection).get(_STATE)
+    if transaction is None:
+        transaction = vars(connection)[_STATE] = Transaction()
+        # It may have written before this module was imported.
+        is_open = connection.in_transaction() and not _is_autocommit(connection)
+        transaction.record_statement(is_write=is_open)
+    return transaction
+
+
+def _before_begin(connection: Connection, *_: Any) -> None:
+    transaction = vars(connection)[_STATE] = Transaction()
+    track_writer(transaction)
 
 
 def _is_autocommit(connection: Connection) -> bool:
@@ -231,15 +273,23 @@ def _is_autocommit(connection: Connection) -> bool:
     return str(level).upper() == "AUTOCOMMIT"
 
 
-def _before_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+def _before_statement(_cursor: Any, sql: str, *rest: Any) -> None:
+    if (context := rest[-1]) is None:
+        return
+    connection = context.root_connection
+    transaction = _open_transaction(connection)
     write = parse_write(sql, connection.dialect.name)
-    if write is not None:
-        transaction = _open_transaction(connection)
-        transaction.record_statement(is_write=not _is_autocommit(connection))
+    is_write = write is not None and not _is_autocommit(connection)
+    transaction.record_statement(is_write=is_write)
+    if write is not None and _dependencies:
         for dependency in _iter_affected(write, use_row_events=True):
             transaction.add(dependency)
-    elif connection in _transactions:
-        _transactions[connection].record_statement(is_write=False)
+    # Without autoflush, a query returns the objects as the session has changed them.
+    if get_load() is not None and any(
+        isinstance(each, _SessionState) and each.is_hiding_changes(transaction)
+        for each in iter_writers()
+    ):
+        skip_store()
 
 
 def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
@@ -253,8 +303,10 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
 
 def _before_end(connection: Connection, *two_phase: Any) -> None:
     """Hook the dialect's commit and rollback, after which SQLAlchemy has no event."""
-    transaction, dialect = _transactions.pop(connection, None), connection.dialect
-    if transaction is None:
+    transaction, dialect = vars(connection).pop(_STATE, None), connection.dialect
+    if transaction is None or not (
+        transaction.has_writes or transaction.has_invalidations
+    ):
         return
     if connection.invalidated or connection.closed:  # The dialect will not be called.
         _finish(dialect, transaction, lambda: None, commits=False)
@@ -385,7 +437,9 @@ class _SessionState:
 
     def __init__(self, session: Session) -> None:
         self._session = ref(session)
-        self.connections: tuple[ref[Connection], ...] = ()
+        self.transactions: tuple[ref[Transaction], ...] = ()
+        self.repeats: Repeats | None = None
+        """For the connections that its transaction has yet to take."""
 
     def _has_unflushed(self) -> bool:
         session = self._session()
@@ -394,9 +448,36 @@ class _SessionState:
         )
 
     def _iter_transactions(self) -> Iterator[Transaction]:
-        for reference in self.connections:
-            if (connection := reference()) and (found := _transactions.get(connection)):
-                yield found
+        for reference in self.transactions:
+            if (transaction := reference()) is not None:
+                yield transaction
+
+    def is_hiding_changes(self, transaction: Transaction) -> bool:
+        """Whether it queries in *transaction* without having flushed its changes."""
+        return ref(transaction) in self.transactions and self._has_changed_objects()
+
+    def record_lookup(self) -> None:
+        """Keep the running load private if it may get a changed object."""
+        if self._has_changed_objects():
+            skip_store()
+        for transaction in self._iter_transactions():
+            transaction.record_statement(is_write=False)
+
+    def _has_changed_objects(self) -> bool:
+        """Whether it has unflushed changes. A flush counts by its statements."""
+        return not getattr(self._session(), "_flushing", True) and self._has_unflushed()
+
+    def outdates(self, tags: set[int] | None) -> bool:
+        """See `Writer`."""
+        return any(each.outdates(tags) for each in self._iter_transactions())
+
+    def defer(self, repeat: Repeat, items: Collection[Any] | None) -> None:
+        """See `Writer`."""
+        if (session := self._session()) is not None and session.in_transaction():
+            self.repeats = self.repeats or Repeats()
+            self.repeats.add(repeat, items)
+            for transaction in self._iter_transactions():
+                transaction.defer(repeat, items)
 
     def has_changes(self) -> bool:
         """Whether the session has any uncommitted change."""
@@ -412,21 +493,44 @@ class _SessionState:
         )
 
 
-def _track_session(session: Session, *_: Any) -> None:
-    if session not in _sessions:
-        _sessions[session] = _SessionState(session)
-    track_writer(_sessions[session])
+def _track_session(session: Session, *_: Any) -> _SessionState:
+    state: _SessionState | None = vars(session).get(_STATE)
+    if state is None:
+        state = vars(session)[_STATE] = _SessionState(session)
+    track_writer(state)
+    return state
 
 
 def _before_session_statement(state: Any) -> None:
     _track_session(state.session)
 
 
+def _after_session_create(session: Session, transaction: Any) -> None:
+    state = _track_session(session)
+    if transaction.parent is None:
+        state.transactions, state.repeats = (), None
+
+
 def _after_session_begin(session: Session, _: Any, connection: Connection) -> None:
-    _track_session(session)
-    state = _sessions[session]
-    used = {connection, *(reference() for reference in state.connections)}
-    state.connections = tuple(ref(each) for each in used if each and not each.closed)
+    state = vars(session).get(_STATE) or _track_session(session)
+    transaction = _open_transaction(connection)
+    if ref(transaction) not in state.transactions:
+        state.transactions += (ref(transaction),)
+        for repeat, items in [*state.repeats.items()] if state.repeats else ():
+            transaction.defer(repeat, items)
+
+
+def _before_lookup(session: Session, *_: Any) -> None:
+    """See the reads of the identity map, such as `get`, which need no query."""
+    if get_load() is not None:
+        _track_session(session).record_lookup()
+
+
+def _list_changed_sessions() -> list[_SessionState]:
+    """Return the candidates for a session that, say, FastAPI has opened elsewhere."""
+    sessions = filter(None, (each() for each in _sessions.valuerefs()))
+    states = filter(None, (vars(each).get(_STATE) for each in sessions))
+    return [state for state in states if state.has_changes()]
 
 
 def _has_pending_session() -> bool:
@@ -434,3 +538,6 @@ def _has_pending_session() -> bool:
         isinstance(each, _SessionState) and each.has_changes()
         for each in iter_writers()
     )
+
+
+_follow_transactions()

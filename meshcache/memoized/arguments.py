@@ -158,6 +158,32 @@ class Binder:
         is_complete = len(filled) == len(args) and len(named) == len(kwargs)
         return None if is_complete else (filled, named)
 
+    def insert_ignored(self, args: Bound) -> Bound | None:
+        """Return *args* with stand-ins in the places of ignored positional arguments.
+
+        The result is None if they have no such place before their last.
+        """
+        filled = [*args]
+        for index, each in enumerate(self._parameters):
+            is_inside = each.kind in POSITIONAL and index < len(filled)
+            if is_inside and each.name in self._ignored:
+                filled.insert(index, _StandIn(each.name))
+        return tuple(filled) if len(filled) > len(args) else None
+
+    def has_placeholders(self, args: Bound) -> bool:
+        """Return whether *args* have None in the place of each ignored argument."""
+        pairs = zip(self._parameters, args, strict=False)
+        return all(value is None for p, value in pairs if p.name in self._ignored)
+
+    def has_optional_after(self, count: int) -> bool:
+        """Return whether a call with so many positional arguments could have more."""
+        return any(
+            (each.default is not each.empty or each.kind in _VARIADIC)
+            and (index >= count or each.kind >= each.KEYWORD_ONLY)
+            for index, each in enumerate(self._parameters)
+            if each.name not in self._ignored
+        )
+
     def _is_ambiguous(self, args: Bound, kwargs: dict[str, Any]) -> bool:
         """Return whether a value in an ignored place may be meant for a later one."""
         places = [p for p in self._parameters if p.kind in POSITIONAL][: len(args)]

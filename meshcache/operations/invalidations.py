@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
+from types import MethodType
+from typing import Final
 
 from meshcache.codec.envelope import tag_hash
+from meshcache.codec.families import ADDED_TAGS, find_family
 from meshcache.errors import ConfigError, PeerTimeout, PeerUnavailable
+from meshcache.operations.commits import Repeat, repeat_after_commit
 from meshcache.operations.freshness import limit_tags
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import await_cluster
 from meshcache.operations.region import Region
-from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
+from meshcache.operations.remote.broadcasts import (
+    MAX_BROADCAST_RECORDS,
+    abandon_broadcast,
+    broadcast,
+)
 from meshcache.operations.shielding import await_detached, shield
 from meshcache.operations.steps import Steps, run
 from meshcache.operations.timing import Subject
@@ -21,16 +29,19 @@ from meshcache.operations.writes import check_disabled, delete_many, report_stop
 from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached
+from meshcache.runtime.loading.chain import DEFAULT_CACHE, make_added_tag
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.store import LockUnavailable
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
 
+MAX_CLEARED: Final = MAX_BROADCAST_RECORDS - 1
+
 
 def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[None]:
-    """Invalidate regions and their subregions on every host.
+    """Invalidate regions and their subregions on every host, and what is built on them.
 
-    At most `MAX_BROADCAST_RECORDS` can be given. The first reports a failure.
+    At most `MAX_CLEARED` can be given. The first reports a failure.
 
     Raises:
         PeerUnavailable, PeerTimeout: a host was not reached.
@@ -39,12 +50,14 @@ def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[Non
         check_disabled(region, "clear")
         return
     names = [each.name for each in (region, *others)]
-    for each in others:
+    for each in (region, *others):
         each.counters.invalidations()
     records = [
         Invalidation(0, Scope.CACHE, name.encode(errors="surrogatepass"))
         for name in names
     ]
+    # Last, or a result could be built again from an old one.
+    records += _make_tag_records([find_family(name).whole for name in names])
     steps = _broadcast(region, runtime, records, "clear")
     if missed := (yield from shield(region, runtime, steps)):
         what = f"clear of {', '.join(map(repr, names))}"
@@ -77,6 +90,7 @@ def _delete_matching(
     deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
     with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
         deleted += yield from _scan_and_delete(region, runtime, prefix, patterns)
+    region.counters.invalidations()
     missed = yield from _broadcast(region, runtime, records, "delete_pattern")
     if missed is None:
         return deleted
@@ -130,12 +144,46 @@ def invalidate_tags(
         )
     if not names:
         return
-    hashes = tuple(tag_hash(region.name, name) for name in names)
-    records = [Invalidation(0, Scope.TAGS, b"", hashes)]
-    steps = _broadcast(region, runtime, records, "invalidate_tags")
-    if missed := (yield from shield(region, runtime, steps)):
-        what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
-        region.report_failed_write(_broadcast_error(what, missed))
+    hashes = [tag_hash(region.name, name) for name in names]
+    if region.name == DEFAULT_CACHE:
+        hashes += ADDED_TAGS.any_call, *map(make_added_tag, names)
+    region.counters.add("invalidations", len(names))
+    repeat_after_commit(Repeat(region, MethodType(invalidate_hashes, region)), hashes)
+    yield from invalidate_hashes(region, runtime, hashes, names)
+
+
+def invalidate_hashes(
+    region: Region,
+    runtime: Runtime | None,
+    hashes: Collection[int],
+    names: Sequence[str] = (),
+) -> Steps[None]:
+    """Invalidate tags by their hashes. Those of memoized calls have no *names*."""
+    records, method = _make_tag_records([*hashes]), "invalidate" + "_tags" * bool(names)
+    if runtime is None:
+        check_disabled(region, method)
+        return
+    missed: list[Unreached] = []
+    for at in range(0, len(records), MAX_BROADCAST_RECORDS):
+        part = records[at : at + MAX_BROADCAST_RECORDS]
+        steps = _broadcast(region, runtime, part, method)
+        missed += (yield from shield(region, runtime, steps)) or ()
+    if missed:
+        what = f"{method} of {redact_key(names)}" if names else method
+        error = _broadcast_error(f"{what} in {region.name!r}", missed)
+        region.report_failed_write(error)
+
+
+def abandon_hashes(runtime: Runtime, hashes: list[int]) -> None:
+    """Leave an invalidation of tags to the outbox."""
+    abandon_broadcast(runtime, _make_tag_records(hashes))
+
+
+def _make_tag_records(hashes: list[int]) -> list[Invalidation]:
+    return [
+        Invalidation(0, Scope.TAGS, b"", tuple(hashes[at : at + MAX_INVALIDATED_TAGS]))
+        for at in range(0, len(hashes), MAX_INVALIDATED_TAGS)
+    ]
 
 
 def _list_texts(tag: object) -> list[str]:
@@ -156,8 +204,6 @@ def _broadcast(
 
     If the node has stopped, this reports that *method* has failed, and returns None.
     """
-    _, scope, _, tags = records[0]
-    region.counters.add("invalidations", len(tags) if scope is Scope.TAGS else 1)
     try:
         yield Subject("invalidate", region.name)
         if runtime.detached.by_key:

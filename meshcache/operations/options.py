@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict
+from inspect import iscoroutinefunction
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, cast
 
 from meshcache.codec.compression import Compression, parse_compression
 from meshcache.codec.values import Codec, codec
@@ -27,6 +28,8 @@ Tags: TypeAlias = str | Iterable[str]
 """Labels by which entries can be invalidated."""
 TagsOf: TypeAlias = Tags | Callable[..., Tags]
 """Tags, or a function that computes them from a call's arguments."""
+ScopeOption: TypeAlias = Callable[[], object] | Unset | None
+"""Returns what keeps callers apart. None is no scope, and `UNSET` the framework's."""
 Errors: TypeAlias = type[Exception] | Iterable[type[Exception]]
 
 
@@ -51,6 +54,7 @@ class Options(TypedDict, total=False):
     wait_for_backup: bool
     audit: float
     reserve: int | str | None
+    scope: Callable[[], object] | None
 
 
 class _Memoized(TypedDict, total=False):
@@ -70,6 +74,7 @@ class _Memoized(TypedDict, total=False):
     load_timeout: Seconds | None
     wait_timeout: Seconds | Unset | None
     audit: float | Unset
+    scope: Callable[[], object] | None
 
 
 class MemoizeOptions(_Memoized, total=False):
@@ -111,10 +116,14 @@ class Settings(NamedTuple):
     codec: str | Codec | None = None
     copy: bool | None = None
     compression: Compression | None = None
+    scope: ScopeOption = UNSET
 
 
 def settings_of(
-    options: MemoizeOptions, freshness: Freshness, none_ttl: Ttl
+    options: MemoizeOptions,
+    freshness: Freshness,
+    none_ttl: Ttl,
+    scope: ScopeOption = UNSET,
 ) -> Settings:
     """Validate *options*, and fill in the cache's defaults.
 
@@ -148,7 +157,24 @@ def settings_of(
         codec=options.get("codec"),
         copy=copy_of(dict(options)),
         compression=compression if "compress" in options else None,
+        scope=checked_scope(options.get("scope", scope)),
     )
+
+
+def checked_scope(scope: Any) -> ScopeOption:
+    """Return the option `scope`.
+
+    Raises:
+        ConfigError: it is not a plain function or None.
+    """
+    if scope is None or scope is UNSET:
+        return cast("ScopeOption", scope)
+    if not callable(scope) or iscoroutinefunction(scope):
+        raise ConfigError(
+            f"scope={scope!r:.80} must be a sync function without arguments that "
+            "returns the caller's tenant, as in scope=current_tenant.get, or None"
+        )
+    return cast("ScopeOption", scope)
 
 
 def checked_outage_timeout(timeout: object) -> float | None:

@@ -159,7 +159,7 @@ class Application:
         options |= {"name": f"f{self.seed}.{len(self.functions)}", "identity": "code"}
         return cache, memoize(function, **options) if self.is_cached else function
 
-    def _add_query(self, way):
+    def _add_query(self, way):  # noqa: C901 - a branch for each way
         orm, label = self.orm, f"{self.seed}.{len(self.functions)}:{{}}".format
         is_batch = way not in {"set", "refresh"} and self.random.random() < 0.3
         pages = PAGES if way in {"rows", "table", "tag"} and not is_batch else [1]
@@ -216,7 +216,9 @@ class Application:
             return {number: build(number) for number in numbers}
 
         is_batch = self.random.random() < 0.3
-        _, function = self._memoize(build_many if is_batch else build, is_batch=is_batch)
+        _, function = self._memoize(
+            build_many if is_batch else build, is_batch=is_batch
+        )
         self.functions.append((lambda n: function([n, 1])[n]) if is_batch else function)
 
     def _add_page(self, index):
@@ -260,7 +262,7 @@ class Host:
     def read_page(self, *call):
         path = "/".join(map(str, ("", self.cached.seed, *call)))
         expected = self.pool.submit(self.plain.call, *call).result()
-        return self.client.get(path).json(), expected
+        return self.pool.submit(self.client.get, path).result().json(), expected
 
     def begin(self):
         self.transaction.enter_context(self.orm.begin())

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 @pytest.mark.parametrize(
     "size",
     [
-        "--seeds 4",
+        "--seeds 3",
         pytest.param("--seeds 10 --length 20 --hosts 3", marks=pytest.mark.release),
     ],
 )

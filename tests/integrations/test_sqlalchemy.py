@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import wraps
 
 import pytest
 
@@ -258,3 +259,42 @@ def test_an_async_session_invalidates_after_its_commit(engine, runner):
     runner.run(change())
 
     assert (9, 3, None) == (price("green"), price.peek("black"), cache.get("k"))
+
+
+def _supply_session(function):
+    return wraps(function)(lambda *args, **kwargs: function(None, *args, **kwargs))
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "before", "more"),
+    [
+        (lambda tea, page=1: 1, {}, (), {"page": 2}),
+        (lambda tea, page=1, *, size=9: 1, {}, (), {"size": 2.0}),
+        (lambda tea, **filters: 1, {}, (), {"page": 2}),
+        (
+            lambda tea, page=1: 1,
+            {"key": lambda tea, page=1: [tea, page]},
+            (),
+            {"page": 2},
+        ),
+        (lambda db, tea: 1, {"ignore": "db"}, (object(),), {}),
+        (lambda db, tea=None, page=1: 1, {"ignore": "db"}, (object(),), {"page": 2}),
+        (lambda tea, db, page=1: 1, {"ignore": "db"}, (), {"db": 0, "page": 2}),
+        (_supply_session(lambda db, tea, page=1: 1), {}, (), {"page": 2}),
+        (_supply_session(lambda db, tea, page=1: 1), {"ignore": "db"}, (), {"page": 2}),
+    ],
+)
+def test_arguments_match_whatever_the_optional_and_ignored_ones_are(
+    function, options, before, more, name
+):
+    memoized = meshcache.memoize(name=name, **options)(function)
+    watched = depends_on(Tea, arguments=lambda tea: (tea.name,))(memoized)
+    outer = meshcache.memoize(name=f"{name}2")(lambda t: watched(*before, t, **more))
+    outer("green"), outer("black")
+
+    with Session.begin() as session:
+        session.get_one(Tea, "green").price = 9.0
+
+    assert [MISSING, 1] == [outer.peek("green"), outer.peek("black")]
+    watched(*before, "green", **more), watched(*before, "black", **more)
+    assert (1, 3) == watched.cache_info()[:2]

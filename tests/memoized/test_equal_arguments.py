@@ -114,16 +114,15 @@ def test_optional_filters_are_reached_in_any_combination(cache, caplog):
     assert "" == caplog.text
 
 
-def test_too_many_mixtures_of_types_cost_no_results(cache, caplog):
+def test_too_many_mixtures_of_types_cost_no_results(cache):
     cached, random = memoize(cache, lambda scores: 1), Random(1)
     calls = [[random.choice([0, 2.0]) for _ in range(12)] for _ in range(300)]
     for call in calls:
         cached(call)
 
-    cached.invalidate(calls[-1])
+    cached.invalidate([*map(float, calls[-1])])
 
     assert [MISSING, 1] == [cached.peek(calls[at]) for at in (-1, 0)]
-    assert "pass invalidate the same types" in caplog.text
 
 
 def test_data_that_varies_needs_few_forms(cache):

@@ -58,7 +58,7 @@ _Places: TypeAlias = tuple[str, str, str]
 
 MAX_EQUAL_FORMS: Final = 32
 MAX_PLACES: Final = 100
-"""Calls that need further or larger forms are invalidated only as they are written."""
+"""Calls that need further or larger forms are invalidated by their tags."""
 
 # The tags that begin the parts of a key; see `keys`.
 _NONE, _FALSE, _TRUE, _INT, _FLOAT, _DECIMAL = b"n", b"F", b"T", b"i", b"f", b"Q"

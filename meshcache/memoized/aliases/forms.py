@@ -20,7 +20,7 @@ from datetime import UTC, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from enum import Enum, Flag
 from functools import lru_cache
-from itertools import product
+from itertools import islice, product
 from math import prod
 from typing import Any, Final, TypeAlias
 
@@ -54,6 +54,7 @@ ARGUMENTS: Final = "arguments"
 """The place of a tuple whose items have a place each."""
 
 _AS_IS: Final[Style] = "plain", b""
+_IN_SCOPE: Final[Style] = "scope", b""
 _STYLED_TAGS: Final = frozenset(b"EMOQSVZ")
 _SCALAR_TAGS: Final = frozenset(b".bfins")
 _LONG_BYTES: Final = 200
@@ -142,6 +143,24 @@ def apply_form(plain: bytes, form: Form, place: str = "") -> set[bytes]:
     place = _locate_scalar(plain, place)
     styles = [style for at, style in form if at == place] or [_AS_IS]
     return {key for style in styles if (key := _write_scalar(plain, style))}
+
+
+def make_scope_form(plain: bytes, place: str) -> Form:
+    """Return the form which says that a call has scopes; nothing if it has no scalar.
+
+    It has a style that no release can write, at a place that equal calls have too. So a
+    process that knows of no scopes cannot list the keys, and removes all results.
+    """
+    if plain[0] in CONTAINERS:
+        forms = (make_scope_form(*each) for each in _list_parts(plain, place))
+        return next(filter(None, forms), PLAIN_FORM)
+    places = {_locate_scalar(plain, place), *(place + letter for letter in "ifT")}
+    return frozenset((at, _IN_SCOPE) for at in places)
+
+
+def is_scope_form(form: Form) -> bool:
+    """Return whether *form* comes from `make_scope_form`."""
+    return any(style == _IN_SCOPE for _, style in islice(form, 1))
 
 
 def has_place_in(key: bytes, place: str, styled: Iterable[str]) -> bool:

@@ -1,15 +1,15 @@
 """The ways in which callers write a row's id, such as `7` and the "7" from a URL.
 
-An ORM finds the same row for each of them, so `depends_on` invalidates them all.
+An ORM finds the same row for each of them, so an invalidation reaches them all.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from decimal import Decimal
 from itertools import product
-from math import prod
 from typing import Any, Final
 from uuid import UUID
 
@@ -18,6 +18,8 @@ from meshcache.memoized.aliases.forms import TooManyKeys
 MAX_SPELLINGS: Final = 64
 """The most combinations for one call: those of six numbers, or of three UUIDs."""
 
+_MAX_INTEGER: Final = 10**640
+"""`str` may refuse a larger one."""
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -29,23 +31,32 @@ def list_id_spellings(value: Any) -> list[Any]:
         TooManyKeys: there are more than `MAX_SPELLINGS`.
     """
     if type(value) not in {tuple, list}:
-        return list(dict.fromkeys(_spell_id(value))) or [value]
-    choices = [list_id_spellings(item) for item in value]
-    if prod(map(len, choices)) > MAX_SPELLINGS:
-        raise TooManyKeys
+        return [value, *dict.fromkeys(_spell_id(value))]
+    choices, count = [], 1
+    for item in value:
+        choices.append(spellings := list_id_spellings(item))
+        if (count := count * len(spellings)) > MAX_SPELLINGS:
+            raise TooManyKeys
     return [type(value)(items) for items in product(*choices)]
 
 
+def list_other_spellings(value: Any) -> list[Any]:
+    """Return the other ways to write the ids in *value*; none if they are too many."""
+    with suppress(TooManyKeys, RecursionError):  # An ignored list may have a cycle.
+        return list_id_spellings(value)[1:]
+    return []
+
+
 def _spell_id(value: object) -> Iterable[object]:
-    """Return the spellings of an id, its own first; none for any other value."""
+    """Return the other spellings of an id; none for any other value."""
     if isinstance(value, UUID):
-        return value, str(value), str(value).upper(), value.hex
+        return str(value), str(value).upper(), value.hex
     if isinstance(value, int) and not isinstance(value, bool):
-        return value, str(int(value))
+        return [str(int(value))] if abs(value) < _MAX_INTEGER else ()
     if isinstance(value, Decimal | float):
-        return value, str(value)
+        return [str(value)]
     if isinstance(value, str) and _INTEGER.fullmatch(value):
-        return value, int(value)
+        return [int(value)]
     if isinstance(value, str) and _UUID.fullmatch(value):
-        return value, *_spell_id(UUID(value))
+        return UUID(value), *(each for each in _spell_id(UUID(value)) if each != value)
     return ()

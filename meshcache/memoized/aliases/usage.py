@@ -26,6 +26,8 @@ from meshcache.memoized.aliases.forms import (
     apply_form,
     combine,
     count_class_keys,
+    is_scope_form,
+    list_tags,
     split_key,
 )
 from meshcache.memoized.arguments import Signature
@@ -35,6 +37,9 @@ MAX_FORMS: Final = 256
 MAX_CLASS_KEYS: Final = 128
 """Beyond so many keys for each call, the schemas that a factory makes are not recorded,
 or they would fill the record. Only an invalidation with the same schema finds those."""
+
+TAGGED: Final[Form] = frozenset({("tagged", ("plain", b""))})
+"""Records that some result has the tag of a call. No key has this place."""
 
 _codec: Final = MsgpackCodec()
 
@@ -53,6 +58,11 @@ class Usage(NamedTuple):
     forms: frozenset[Form] = frozenset()
     is_full: bool = False
     is_consulted: bool = False
+
+    @property
+    def has_tags(self) -> bool:
+        """Whether some result may have the tag of one of the function's calls."""
+        return self.is_full or TAGGED in self.forms
 
     def merge(self, older: Usage) -> Usage:
         """Add the signatures and forms of *older*, as far as there is room."""
@@ -80,7 +90,7 @@ class Usage(NamedTuple):
         Raises:
             TooManyKeys: they cannot be listed.
         """
-        if self.is_full:
+        if self.is_full and list_tags(key).strip(b"([{"):  # Or it has no forms.
             raise TooManyKeys
         keys, place = {key}, get_place(signature)
         for other in self.signatures:
@@ -90,7 +100,11 @@ class Usage(NamedTuple):
         plains = {plain for plain, _ in splits}
         if any(count_class_keys(form) for _, form in splits):
             plains |= {split_key(each, place, keeps_schemas=True)[0] for each in keys}
-        forms = [form for form in self.forms if not is_equal_form(form)]
+        forms = [
+            form
+            for form in self.forms - {TAGGED}
+            if not (is_equal_form(form) or is_scope_form(form))
+        ]
         for plain in plains:
             keys.add(plain)
             for form in forms:

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable
+from contextvars import ContextVar
 from functools import cached_property
 from inspect import isfunction
 from pathlib import Path
+from threading import local
 from typing import Any, Final, NamedTuple, final
 
 from xxhash import xxh3_64_digest, xxh3_128_digest
@@ -76,7 +78,8 @@ class Identity(_IdentityFields):
             the release does not count.
         reasons: the classes, objects and imports because of which it counts.
         uncovered: the files that the function seems to read, but that were not found.
-            A change to one of them keeps the old results.
+            A change to one of them keeps the old results. Context variables and
+            thread-locals are here too: they keep callers apart only through `scope`.
     """
 
     uncovered: tuple[str, ...] = ()  # Not a field, as programs may unpack the four.
@@ -181,7 +184,8 @@ class FunctionIdentity:
     def explain(self) -> Identity:
         """Return what counts for calls whose arguments are plain data."""
         variant, parts, release, reasons, uncovered = self.get(has_objects=False)
-        identity = Identity(variant[1:].hex(), tuple(sorted(parts)), release, reasons)
+        counted = tuple(sorted(parts.keys() - uncovered))
+        identity = Identity(variant[1:].hex(), counted, release, reasons)
         identity.uncovered = uncovered
         return identity
 
@@ -270,6 +274,11 @@ class FunctionIdentity:
                 digest = describe_installation(node.find_store_folder)
                 found.parts.append((INSTALLATION, digest))
         uncovered = self._add_configuration(node, found, names)
+        uncovered += tuple(
+            label
+            for (_, label), value in found.objects.items()
+            if has_type(value, ContextVar, local)
+        )
         return self._combine(node, found, release)._replace(uncovered=uncovered)
 
     def _warn_if_outdated(self) -> None:

@@ -139,6 +139,7 @@ class Batch(NamedTuple):
         wrap_fetch: wraps the steps that fetch or load the keys that this host lacks.
         call: has the keys in the cache; None if the region can encode them.
         may_cancel: see `LoadRequest`.
+        list_tags: returns the hashes of further tags for a key that is missing.
     """
 
     keys: Sequence[Any]
@@ -147,9 +148,10 @@ class Batch(NamedTuple):
     timeout: float
     tags_of: Callable[[Any], Tags] | None = None
     wait_timeout: float = 0.0
-    wrap_fetch: Callable[[Runtime, list[Any], Steps[None]], Steps[None]] | None = None
+    wrap_fetch: Callable[[Runtime, Steps[None]], Steps[None]] | None = None
     call: BatchCall | None = None
     may_cancel: bool = True
+    list_tags: Callable[[Runtime, Any], tuple[int, ...]] | None = None
 
 
 class _Key(NamedTuple):
@@ -231,7 +233,7 @@ class _BatchLoad:
         if missing and runtime is not None:
             steps = self._fetch_missing(runtime, missing, values)
             if wrap := self.batch.wrap_fetch:
-                steps = wrap(runtime, [key.key for key in missing], steps)
+                steps = wrap(runtime, steps)
             yield from self._trace(steps)
         elif missing:
             yield from self._trace(self._load(missing, {}))
@@ -286,6 +288,8 @@ class _BatchLoad:
         (near_key, full, hashed), tags = self._locate(runtime, key), batch.policy.tags
         if batch.tags_of is not None:
             tags = region.tag_hashes(batch.tags_of(key))
+        if batch.list_tags is not None and runtime is not None:
+            tags += batch.list_tags(runtime, key)
         op = LoadKey(full, hashed, batch.timeout, self.chain, tags=tags)
         return _Key(key, near_key, op)
 

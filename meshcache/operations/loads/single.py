@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from meshcache.clock import monotonic
 from meshcache.codec.blocks import LimitExceeded
-from meshcache.codec.envelope import tags_of
+from meshcache.codec.envelope import tags_of, unwrap
 from meshcache.codec.failure import ABSENT_FAILURE, Failure
 from meshcache.config.capacity import DefaultTimeout
 from meshcache.engine.ops import EndLoad, Outcome
@@ -499,7 +499,7 @@ def refresh(
     if runtime is None:
         yield from delete_many(region, None, [op.key])  # Raises if the node stopped.
         return (yield from load_unshared(region, request)).value
-    previous = yield from _override_earlier_loads(region, runtime, op)
+    previous = yield from rewrite_entry(region, runtime, op)
     claims, newest = LeaseClaims(), op._replace(newer_than=U64_MAX)
     try:
         found = yield from acquire(region, runtime, newest, claims)
@@ -520,10 +520,13 @@ def refresh(
     return loaded.value
 
 
-def _override_earlier_loads(
-    region: Region, runtime: Runtime, op: LoadKey
+def rewrite_entry(
+    region: Region, runtime: Runtime, op: LoadKey, tags: Mapping[int, int] | None = None
 ) -> Steps[bytes | None]:
-    """Write the entry back unchanged, or delete an absent one; return its bytes."""
+    """Write the entry back, or delete an absent one; return its bytes.
+
+    That overrides earlier loads. *tags* has replacements for some of the entry's.
+    """
     entry: Entry | ReadResult | None
     for _ in range(MAX_ATTEMPTS):
         if runtime.store.holds(op.hashed):
@@ -535,9 +538,13 @@ def _override_earlier_loads(
         if entry is None:
             break
         ttl_ms = ttl_of(entry.expires, monotonic())
-        item = Change(op.key, entry.value, ttl_ms, when=entry.version)
+        value = entry.value
+        if tags:
+            old = unwrap(value)
+            value = old._replace(tags=tuple(tags.get(t, t) for t in old.tags)).wrap()
+        item = Change(op.key, value, ttl_ms, when=entry.version)
         if (yield from write_one(region, runtime, Verb.SET, item)).status is Status.HIT:
-            return entry.value
+            return value
     yield from delete_many(region, runtime, [op.key])
     return None
 

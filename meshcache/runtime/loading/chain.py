@@ -4,7 +4,7 @@ Each load has a scope in a context variable, so it follows the loader into tasks
 into threads that copy the context. The scope records
 
 - the keys being loaded, to detect a loader that would wait for itself;
-- the tags of the result, including those of the cached values that the loader read;
+- the tags of the result, including those of the values and calls that the loader read;
 - whether the result is private to its caller.
 
 A task that outlives the loader which started it still sees the scope, but closed.
@@ -12,22 +12,46 @@ A task that outlives the loader which started it still sees the scope, but close
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final, final
 
 from meshcache.codec.envelope import tag_hash
+from meshcache.codec.families import ADDED_TAGS, MAX_CALLS, fold_families
 from meshcache.errors import ConfigError, ValueTooLarge
+from meshcache.hashing import split_region
 from meshcache.wire.fields import MAX_TAGS
 
 MAX_DEPTH: Final = 1000
 """How deep loaders may nest. Plain functions hit Python's own limit at about 150."""
 MAX_COUNTED: Final = 100 * MAX_TAGS
 """Tags that a load collects. A batch needs their number to divide its keys."""
+_FEW_TAGS: Final = 8
 _MAX_CONDITIONS: Final = 16
+DEFAULT_CACHE: Final = "memoize"
+"""The cache of `meshcache.invalidate_tags`."""
 
 current_load: ContextVar[loading | None] = ContextVar("meshcache_chain", default=None)
+get_load: Final = current_load.get
+detours: Final[set[object]] = set()
+"""The reasons, besides a running load, why a memoized hit may depend on its caller: a
+default scope, or a transaction with invalidations."""
+contexts: Final[set[object]] = set()
+"""Those, and the running loads of all threads. Without any, a hit need not ask."""
 _skip_conditions: Final[list[Callable[[], bool]]] = []
+
+
+def add_detour(reason: object) -> None:
+    """Make memoized hits look at their callers."""
+    detours.add(reason)
+    contexts.add(reason)
+
+
+def discard_detour(reason: object) -> None:
+    """Undo `add_detour`."""
+    contexts.discard(reason)
+    detours.discard(reason)
 
 
 def current_chain() -> tuple[int, ...]:
@@ -49,10 +73,11 @@ def is_loading_other_variant(key: bytes, hashed: int) -> bool:
 def tag(*tags: str) -> None:
     """Add *tags* to the value that is being loaded.
 
-    Use it when only the query reveals what a result depends on. `invalidate_tags` on
-    the loader's cache then invalidates the result, even if it is called before the
-    loader returns. Enclosing loads inherit the tags. Outside a load this does nothing,
-    so the function can also be called without its cache.
+    Use it when only the query reveals what a result depends on. Then
+    `meshcache.invalidate_tags` invalidates the result, and so does that method of the
+    loader's cache, even if it is called before the loader returns. Enclosing loads
+    inherit the tags. Outside a load this does nothing, so the function can also be
+    called without its cache.
 
     Raises:
         ConfigError: a tag is not a non-empty string.
@@ -64,6 +89,33 @@ def tag(*tags: str) -> None:
     scope = current_load.get()
     if scope is not None and scope.open:
         inherit_tags(tag_hash(scope.cache, name) for name in tags)
+        if tags and split_region(scope.cache)[0] != DEFAULT_CACHE:
+            inherit_tags((ADDED_TAGS.whole, *map(make_added_tag, tags)))
+
+
+def make_added_tag(name: str) -> int:
+    """Return the tag by which the default cache reaches `tag(name)` in any other."""
+    return ADDED_TAGS.make_tag(name.encode(errors="surrogatepass"))
+
+
+@contextmanager
+def untracked() -> Iterator[None]:
+    """Keep the value that is being loaded independent of what the block reads.
+
+        with meshcache.untracked():
+            token = fetch_token()  # A new token does not invalidate this result.
+
+    The result gets no tags from the block, and outlives the invalidation of the
+    memoized calls in it. Those are cached as usual. Outside a load this does nothing.
+    """
+    outer = current_load.get()
+    if outer is None or not outer.open:
+        yield
+        return
+    scope = loading(outer.hashes)
+    scope.is_tracked = False
+    with scope:
+        yield
 
 
 def inherit_tags(hashes: Iterable[int]) -> None:
@@ -71,6 +123,8 @@ def inherit_tags(hashes: Iterable[int]) -> None:
     scope = current_load.get()
     if scope is not None and scope.open and len(scope.tag_hashes) <= MAX_COUNTED:
         scope.tag_hashes.update(hashes)
+        if len(scope.tag_hashes) > MAX_COUNTED:
+            scope.fold_tags(MAX_COUNTED // 2)
 
 
 def skip_store() -> None:
@@ -120,12 +174,14 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
     Attributes:
         tag_hashes: declared, added and inherited tags. Stops above `MAX_COUNTED`.
         private: whether `skip_store` applies.
+        is_tracked: whether the enclosing load inherits the tags.
     """
 
     __slots__ = (
         "cache",
         "conditions",
         "hashes",
+        "is_tracked",
         "key",
         "open",
         "outer",
@@ -147,12 +203,13 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
         self.tag_hashes = set(declared)
         self.private = False
         self.conditions: tuple[Callable[[], bool], ...] = ()
-        self.open = True
+        self.open = self.is_tracked = True
         self.outer: loading | None = None
 
     def __enter__(self) -> None:
         private = must_skip_store()
         self.outer = current_load.get()
+        contexts.add(id(self))
         current_load.set(self)
         if private:
             skip_store()
@@ -163,10 +220,21 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
                 skip_store()
         finally:
             self.open = False
+            contexts.discard(id(self))
             current_load.set(self.outer)
             self.outer = None
-        if self.tag_hashes:
-            inherit_tags(self.tag_hashes)
+        if self.tag_hashes and self.is_tracked:
+            self.fold_tags(MAX_TAGS)
+            # A private load stores none; see also `commits.read_own_changes`.
+            if (outer := current_load.get()) is not None and not outer.private:
+                inherit_tags(self.tag_hashes)
+
+    def fold_tags(self, room: int) -> None:
+        """Depend on all calls of each function of which it has read many."""
+        if len(tags := self.tag_hashes) > _FEW_TAGS:
+            fold_families(tags, MAX_CALLS, ADDED_TAGS)
+        if len(tags) > room:
+            fold_families(tags, 1)
 
     def abandon(self) -> None:
         """Leave the scope, if an interrupt has kept `__exit__` from doing so."""

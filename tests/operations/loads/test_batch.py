@@ -894,7 +894,7 @@ def test_batch_with_too_many_tags_is_stored_in_groups(users, table):
     assert expected == users.get_or_load_many(keys, load) == users.get_many(keys)
 
     users.invalidate_tags("50:7")
-    assert [48, 50, 52, 54] == sorted(expected.keys() - users.get_many(keys))
+    assert [48, 50, 52] == sorted(expected.keys() - users.get_many(keys))
 
 
 def test_key_with_too_many_tags_does_not_keep_the_others_out(users, table):

@@ -1,0 +1,161 @@
+"""Make an invalidation hold beyond the database transaction in which it was called.
+
+Until the commit, other callers can store the old row again. So the transaction keeps
+the invalidation, and repeats it at its end if it has written. Meanwhile the writer must
+see its own rows, so it uses no result that those invalidations will reach.
+
+The trackers of the ORMs (`integrations.changes`) provide the transactions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextvars import ContextVar
+from operator import call
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, final
+from weakref import ref
+
+from meshcache.logs import Logger
+from meshcache.operations.frameworks import follow_frameworks
+from meshcache.operations.region import Region
+from meshcache.operations.steps import Steps
+from meshcache.runtime.loading.chain import current_chain, loading, skip_store
+from meshcache.runtime.runtime import Runtime
+
+Result = TypeVar("Result")
+
+MAX_WRITERS: Final = 64
+MAX_KEYS: Final = 10_000
+"""Keys that a transaction keeps for one function. Beyond them, all its results go."""
+MAX_TAGS: Final = 200_000
+"""Tags that it keeps for one cache."""
+
+_log: Final = Logger("meshcache.integrations")
+
+
+class Repeat(NamedTuple):
+    """How to invalidate some keys or tags again.
+
+    Attributes:
+        region: has the node.
+        operation: takes the runtime, and the keys or tags.
+        whole: the tag of all results that are built from the function; 0 for tags.
+            `operation` then also takes None, which stands for all keys.
+    """
+
+    region: Region
+    operation: Callable[[Runtime | None, Any], Steps[Any]]
+    whole: int = 0
+
+
+@final
+class Repeats(dict[Repeat, set[Any] | None]):
+    """The invalidations that a transaction has seen."""
+
+    def add(self, repeat: Repeat, items: Collection[Any] | None) -> None:
+        """Keep some keys or tags; None for all results of a function."""
+        if (kept := self.setdefault(repeat, set())) is None:
+            return
+        if items is None or (repeat.whole and len(kept) + len(items) > MAX_KEYS):
+            self[repeat] = None
+        elif len(kept) < MAX_TAGS:
+            kept.update(items)
+        else:
+            _log.warn_once(
+                "a transaction has invalidated too many tags of %s to repeat them all "
+                "at its end; call invalidate_tags after the commit",
+                repeat.region.name,
+            )
+
+    def covers(self, tags: set[int]) -> bool:
+        """Return whether a result with these tags may go at the end."""
+        return any(
+            repeat.whole in tags if repeat.whole else not tags.isdisjoint(items or ())
+            for repeat, items in [*self.items()]
+        )
+
+
+class Writer(Protocol):
+    """A transaction or session that can have uncommitted changes."""
+
+    def has_changes(self) -> bool:
+        """Whether it has any."""
+
+    def affects(self, dependency: Any) -> bool:
+        """Whether they may alter the results of a function with `depends_on`."""
+
+    def outdates(self, tags: set[int] | None) -> bool:
+        """Whether they will invalidate a result with these tags; None for any."""
+
+    def defer(self, repeat: Repeat, items: Collection[Any] | None) -> None:
+        """Run an invalidation again at the end of the transaction, if that writes."""
+
+
+_writers: Final = ContextVar[tuple[ref[Writer], ...]]("meshcache_writers", default=())
+get_writer_references: Final = _writers.get
+
+other_writers: Final[list[Callable[[], Iterable[Writer]]]] = []
+"""Each lists writers that a caller may have got from another thread, and not used."""
+
+
+def iter_writers() -> Iterator[Writer]:
+    """Yield the transactions and sessions that this thread or task has used."""
+    for reference in _writers.get():
+        if (writer := reference()) is not None:
+            yield writer
+
+
+def track_writer(writer: Writer) -> None:
+    """Record that this thread or task uses *writer*."""
+    if (new := ref(writer)) not in (known := _writers.get()):
+        _writers.set((*filter(call, known), new)[-MAX_WRITERS:])
+
+
+def repeat_after_commit(repeat: Repeat, items: Collection[Any] | None) -> None:
+    """Have the caller's open transactions repeat an invalidation at their end."""
+    follow_frameworks()
+    writers = [*iter_writers()] or [w for find in other_writers for w in find()]
+    for writer in writers:
+        writer.defer(repeat, items)
+
+
+def has_uncommitted_changes() -> bool:
+    """Return whether the caller is in a transaction that has written."""
+    return any(writer.has_changes() for writer in iter_writers())
+
+
+def has_outdated_results() -> bool:
+    """Return whether the caller's commit will invalidate any result."""
+    for reference in _writers.get():
+        if (writer := reference()) is not None and writer.outdates(None):
+            return True
+    return False
+
+
+def is_outdated(tags: set[int]) -> bool:
+    """Return whether the caller's commit will invalidate a result with these tags."""
+    return any(writer.outdates(tags) for writer in iter_writers())
+
+
+def read_own_changes(
+    whole: int,
+    runtime: Runtime,
+    read: Callable[[Runtime | None], Steps[Result]],
+) -> Steps[Result]:
+    """Do *read* for a writer; without the cache, if its changes outdate the result.
+
+    *whole* is the tag of the function that is read.
+    """
+    if not is_outdated({whole}):
+        steps, probe = read(runtime), loading(current_chain())
+        try:
+            with probe:
+                result = yield from steps
+        except Exception:  # It may be a cached one.
+            if not is_outdated(probe.tag_hashes):
+                raise
+        else:
+            if not is_outdated(probe.tag_hashes):
+                return result
+    skip_store()
+    return (yield from read(None))

@@ -1,0 +1,154 @@
+"""SQLAlchemy's transactions are safe without `depends_on`."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+
+import pytest
+
+import meshcache
+from meshcache import MISSING
+from meshcache.operations import commits
+from meshcache.runtime.loading import chain
+from meshcache.testing import isolated
+
+pytest.importorskip("sqlalchemy")
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+pytestmark = pytest.mark.slow
+
+
+class Tea(orm.declarative_base()):
+    __tablename__ = "unwatched_tea"
+    id = sa.Column(sa.Integer, primary_key=True)
+    price = sa.Column(sa.Integer)
+
+
+Session = orm.sessionmaker()
+
+
+@meshcache.memoize(ignore="session", tags="teas")
+def price(tea, session=None):
+    if session is not None:
+        return session.get_one(Tea, tea).price
+    with Session() as own:
+        return own.get_one(Tea, tea).price
+
+
+def read_elsewhere(tea=1):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(Context().run, price, tea).result()
+
+
+@pytest.fixture(autouse=True)
+def engine(tmp_path, monkeypatch):
+    monkeypatch.setattr(chain, "_skip_conditions", [])  # Of other tests' `depends_on`.
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    Session.configure(bind=engine)
+    Tea.metadata.create_all(engine)
+    with isolated():
+        with Session.begin() as session:
+            session.add_all([Tea(id=1, price=1), Tea(id=2, price=1)])
+        yield engine
+    engine.dispose()
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_changed_object_from_the_identity_map_is_not_stored(is_flushed):
+    with Session() as session:
+        (tea := session.get_one(Tea, 1)).price = 0
+        if is_flushed:
+            session.flush()
+        assert tea.price == price(1, session)
+
+    assert 1 == price(1)
+
+
+def test_changed_object_from_a_query_without_autoflush_is_not_stored():
+    with Session(autoflush=False) as session:
+        (tea := session.get_one(Tea, 1)).price = 0
+        query = meshcache.memoize(name="f")(lambda: session.query(Tea).first().price)
+        assert tea.price == query()
+
+    assert MISSING is query.peek()
+
+
+def test_writer_still_caches_what_does_not_read_its_session():
+    rate = meshcache.memoize(name="rate")(lambda: 1)
+    with Session.begin() as session:
+        session.execute(sa.update(Tea).values(price=2))
+        price.invalidate(1)
+        rate(), rate()
+
+    assert (1, 1) == rate.cache_info()[:2]
+
+
+def test_load_that_commits_its_own_row_is_stored():
+    @meshcache.memoize(name="create")
+    def create():
+        with Session.begin() as session:
+            session.add(Tea(id=3, price=3))
+            session.flush()
+            return session.get_one(Tea, 3).price
+
+    assert 3 == create() == create.peek()
+
+
+def test_transaction_that_only_reads_repeats_nothing():
+    with Session.begin() as session:
+        session.get_one(Tea, 1)
+        price.set(7, 1)
+
+    assert 7 == price.peek(1)
+    assert not chain.detours - {"meshcache.memoized.scopes"}
+
+
+def test_set_of_a_writer_reaches_no_other_request():
+    with Session() as session:
+        session.execute(sa.update(Tea).values(price=2))
+        price.set(2, 1)
+
+        assert 1 == read_elsewhere()
+
+
+def test_session_that_another_thread_opens_and_commits_is_followed():
+    """FastAPI runs a dependency and its endpoint in separate copies of the context."""
+    with Session() as session:
+        tea = Context().run(session.get_one, Tea, 1)
+        tea.price = 2
+        Context().run(price.invalidate, 1)
+        read_elsewhere()
+        Context().run(session.commit)
+
+    assert 2 == price(1)
+
+
+def test_async_commit_repeats_the_invalidation(engine):
+    async def write():
+        twin = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+        async with AsyncSession(twin) as session, session.begin():
+            await session.execute(sa.update(Tea).values(price=2))
+            await meshcache.ainvalidate_tags("teas")
+            read_elsewhere()
+        await twin.dispose()
+
+    pytest.importorskip("aiosqlite")
+    asyncio.run(write())
+
+    assert 2 == price(1)
+
+
+def test_too_many_keys_invalidate_the_whole_function(monkeypatch):
+    monkeypatch.setattr(commits, "MAX_KEYS", 4)
+    with Session.begin() as session:
+        session.execute(sa.update(Tea).values(price=2))
+        for tea in (7, 8, 9, 1):
+            price.invalidate(tea)
+        read_elsewhere()
+
+    assert 2 == price(1)

@@ -1,0 +1,235 @@
+"""A scope keeps callers apart, and an invalidation reaches all scopes."""
+
+# ruff: noqa: PLW0108 - each lambda is a function of its own to memoize
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+
+import pytest
+
+import meshcache
+from meshcache import MISSING, ConfigError, KeyRefused
+from meshcache.testing import isolated, time_travel
+
+tenant = ContextVar("tenant")
+TENANTS = [*range(40), "1", 1.0, True, None, ("a", 1)]
+
+
+@contextmanager
+def serve(name):
+    token = tenant.set(name)
+    yield
+    tenant.reset(token)
+
+
+@pytest.fixture(autouse=True)
+def _node():
+    with isolated():
+        yield
+
+
+class Shop:
+    """A price list, with a memoized function in one of its forms."""
+
+    def __init__(self, form="plain", **options):
+        self.price, self.loads, self.form = 1, 0, form
+        cache = meshcache.Cache("shop", scope=tenant.get)
+        options |= {"name": "price", "identity": "code"}
+        if form == "batch":
+            memoize = cache.memoize_many(**options)
+            self.function = memoize(lambda keys: {k: self.query(k) for k in keys})
+        else:
+            query = {
+                "plain": lambda tea: self.query(tea),
+                "no arguments": lambda: self.query(0),
+                "decorated": wraps(self.query)(lambda *args: self.query(*args)),
+            }[form]
+            self.function = cache.memoize(**options)(query)
+
+    def query(self, _tea):
+        self.loads += 1
+        return f"{tenant.get('nobody')!r} pays {self.price}"
+
+    def read(self, name, *args):
+        with serve(name):
+            if self.form == "batch":
+                return self.function(args)[args[0]]
+            return self.function(*args)
+
+
+@pytest.mark.parametrize(
+    ("form", "called", "written"),
+    [
+        ("plain", [4], [4]),
+        ("plain", [4.0], ["4"]),
+        ("plain", [[]], [[]]),
+        ("plain", ["t" * 9000], ["t" * 9000]),
+        ("no arguments", [], []),
+        ("decorated", [4], [4]),
+        ("batch", [4], [4.0]),
+    ],
+)
+def test_each_scope_has_its_result_until_a_job_invalidates_all(form, called, written):
+    shop = Shop(form)
+    for price in (1, 2):
+        shop.price, shop.loads = price, 0
+        shop.function.invalidate(*written)
+
+        for name in 3 * TENANTS:
+            assert f"{name!r} pays {price}" == shop.read(name, *called)
+        assert len(TENANTS) == shop.loads
+
+
+def test_invalidation_leaves_other_calls_and_tells_of_its_own():
+    shop = Shop()
+    shop.read("a", 1), shop.read("a", 2)
+
+    with serve("a"):
+        assert [True, False] == [shop.function.invalidate(1) for _ in range(2)]
+        assert "'a' pays 1" == shop.function.peek(2)
+
+
+def test_process_that_knows_of_no_scope_invalidates_all():
+    shop = Shop()
+    shop.read("a", 1)
+
+    Shop(scope=None).function.invalidate(1)
+
+    with serve("a"):
+        assert MISSING is shop.function.peek(1)
+
+
+def test_scope_none_shares_one_result():
+    shop = Shop(scope=None)
+
+    assert shop.read("a", 1) == shop.read("b", 1)
+
+
+@pytest.mark.parametrize("form", ["plain", "batch"])
+def test_caller_without_a_scope_runs_uncached(form):
+    shop = Shop(form)
+
+    for _ in range(2):
+        shop.function([1] if form == "batch" else 1)
+
+    assert 2 == shop.loads
+
+
+def test_set_stores_for_its_scope_and_invalidates_the_others():
+    shop = Shop()
+    shop.read("a", 1), shop.read("b", 1)
+    shop.price = 2
+
+    with serve("a"):
+        shop.function.set("given", 1)
+
+    assert ["given", "'b' pays 2"] == [shop.read("a", 1), shop.read("b", 1)]
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "invalidation", "failure"])
+def test_readers_of_its_scope_do_not_wait_for_a_refresh(meanwhile):
+    cache, seen = meshcache.Cache("shop", scope=tenant.get), []
+    price = cache.memoize(name="price", identity="code", ignore="query")(
+        lambda tea, query=str: query()
+    )
+    menu = cache.memoize(name="menu", identity="code")(lambda: price(1))
+
+    def read():
+        with serve("a"):
+            seen.append(menu())
+
+    def query():
+        (reader := threading.Thread(target=read)).start()
+        reader.join(10)
+        if meanwhile == "invalidation":
+            price.invalidate(1)
+        return 1 / 0 if meanwhile == "failure" else "new"
+
+    for name in "ab":
+        with serve(name):
+            price(1, lambda: "old")
+    with serve("a"):
+        with suppress(ZeroDivisionError):
+            price.refresh(1, query)
+        expected = {"nothing": "new", "invalidation": "", "failure": "old"}[meanwhile]
+        assert [["old"], expected, expected] == [seen, price(1), menu()]
+        price.invalidate(1)
+        assert [MISSING, MISSING] == [price.peek(1), menu.peek()]
+    with serve("b"):
+        assert MISSING is price.peek(1)
+
+
+def test_background_refresh_without_the_callers_scope_is_not_stored(until):
+    current, loads = threading.local(), []
+
+    def read_tenant():
+        return getattr(current, "tenant", "public")
+
+    @meshcache.memoize(name="f", identity="code", scope=read_tenant, ttl=10, stale=600)
+    def name():
+        loads.append(1)
+        return read_tenant()
+
+    current.tenant = "acme"
+    with time_travel() as time:
+        name(), time.advance(11), name()
+        until(
+            lambda: not meshcache.node()._runtime.background.is_running(name.key_for())
+        )
+
+        assert ["acme", 1] == [name(), len(loads)]
+
+
+def test_keys_and_locks_of_a_cache_have_its_scope(do):
+    name = "a"
+    cache = meshcache.Cache("shop", scope=lambda: name)
+
+    for name in "ab":
+        assert not do(cache, "contains", "one")
+        assert cache.lock("one").acquire(timeout=0)
+        do(cache, "set", key="one", value=name)
+        assert [] == do(cache, "set_many", {2: name, 3: name})
+        assert [1, 0] == [do(cache, "incr", "n"), do(cache, "decr", "n")]
+        assert 1 == do(cache, "delete_many", [3])
+        assert name == do(cache, "get_or_load", 4, name.lower)
+        load = partial(dict.fromkeys, [5], name)
+        assert {2: name, 5: name} == cache.get_or_load_many(
+            [2, 5], lambda _, f=load: f()
+        )
+    name = "a"
+
+    assert {"one": "a", 2: "a"} == do(cache, "get_many", ["one", 2, 3])
+    assert "b" == meshcache.Cache("shop").get(("b", "one"))
+
+
+def test_async_batch_loader_of_a_scoped_cache_gets_its_own_keys():
+    async def load(keys):
+        return {key: key + 1 for key in keys}
+
+    with serve("a"):
+        read = meshcache.Cache("shop", scope=tenant.get).aget_or_load_many([1], load)
+        assert {1: 2} == asyncio.run(read)
+
+
+def test_scope_that_cannot_work_is_refused():
+    for scope in ("acme", asyncio.sleep):
+        with pytest.raises(ConfigError, match="scope="):
+            meshcache.memoize(scope=scope)
+    with pytest.raises(KeyRefused):
+        meshcache.memoize(name="f", scope=object)(lambda: 1)()
+
+
+def read_tenant():
+    return tenant.get(), TENANTS
+
+
+def test_a_context_variable_is_not_reported_as_counted():
+    identity = meshcache.memoize(read_tenant).explain_identity()
+
+    assert ("tenant",) == identity.uncovered
+    assert {"TENANTS"} == {"tenant", "TENANTS"} & {*identity.counted}

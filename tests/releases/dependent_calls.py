@@ -1,0 +1,80 @@
+"""A Django site for `application.py`, which runs on this release and the previous."""
+
+from decimal import Decimal
+
+import django
+from django.conf import settings
+from django.utils import translation
+
+import meshcache
+from meshcache.integrations.django import depends_on
+
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    MIDDLEWARE=["django.middleware.locale.LocaleMiddleware"],
+)
+django.setup()
+
+
+class Tea(django.db.models.Model):  # noqa: DJ008 - it is never displayed
+    class Meta:
+        app_label = "shop"
+
+
+with django.db.connection.schema_editor() as editor:
+    editor.create_model(Tea)
+
+database = {"price": 0}
+cache = meshcache.Cache("site", ttl=3600)
+SHARED = {"scope": None} if hasattr(meshcache, "untracked") else {}
+
+
+def memoize(name, function, **options):
+    return cache.memoize(name=name, identity="code", **options)(function)
+
+
+def query(tea, page=1):
+    meshcache.tag("teas")
+    return database["price"]
+
+
+scoped = memoize("scoped", query)
+bare = memoize("bare", lambda: query(0))
+mixed = memoize("mixed", lambda teas: query(0))
+shared = memoize("shared", query, **SHARED)
+outer = memoize("outer", lambda: shared(4), **SHARED)
+many = cache.memoize_many(name="many", identity="code")(
+    lambda teas: {tea: query(tea) for tea in teas}
+)
+watched = depends_on(Tea, arguments=lambda tea: (tea.pk,))(memoize("watched", query))
+
+READS = {
+    "scoped": lambda: [scoped(4), scoped(4.0), scoped(Decimal("4.00"))],
+    "bare": lambda: [bare()],
+    "mixed": lambda: [mixed([]), mixed([4.0])],
+    "shared": lambda: [shared(4), shared(4.0)],
+    "many": lambda: [many([4])[4], many([4.0])[4.0]],
+    "watched": lambda: [watched(4), watched("4")],
+    "outer": lambda: [outer()],
+}
+WRITES = [
+    ("scoped", lambda: scoped.invalidate(4)),
+    ("scoped", lambda: scoped.set(database["price"], 4)),
+    ("scoped", lambda: scoped.refresh(4)),
+    ("scoped", scoped.invalidate_all),
+    ("bare", bare.invalidate),
+    ("mixed", lambda: [mixed.invalidate([]), mixed.invalidate([4])]),
+    ("shared", lambda: shared.invalidate(4)),
+    ("many", lambda: many.invalidate(4)),
+    ("watched", lambda: Tea(pk=4).save()),
+    ("outer", lambda: cache.invalidate_tags("teas")),
+    ("outer", cache.clear),
+]
+
+
+def read(name):
+    prices = set()
+    for language in ("de", "en"):
+        with translation.override(language):
+            prices.update(READS[name]())
+    return sorted(prices)
