@@ -39,7 +39,7 @@ class Address(NamedTuple):
         """Whether only processes of this machine can connect to it."""
         if self.numeric:
             return self._ip().is_loopback
-        return self.host == "localhost" or self.host.endswith(".localhost")
+        return self.host.removesuffix(".").rpartition(".")[2] == "localhost"
 
     @property
     def wildcard(self) -> bool:
@@ -123,9 +123,10 @@ def host_name(host: str, *, ipv6: bool = False) -> str:
 
 
 def _name(host: str, *, ipv6: bool) -> str:
-    name = host.lower().removesuffix(".")
-    labels = name.split(".")
-    fits = len(name) <= _NAME_MAX and all(map(_LABEL.fullmatch, labels))
+    """Return a name in lower case. A final dot stays: it turns search domains off."""
+    name = host.lower()
+    labels = name.removesuffix(".").split(".")
+    fits = len(".".join(labels)) <= _NAME_MAX and all(map(_LABEL.fullmatch, labels))
     # A name never ends in digits alone, so this one was meant as an IPv4 address.
     if ipv6 or not fits or labels[-1].isdigit():
         raise ValueError(f"{host!r:.80} is neither an IP address nor a host name")

@@ -223,6 +223,10 @@ class Swim:
         """Return when a seed was first pinged; `NEVER` while it waits for its turn."""
         return self._seeds.find_first_contact(seed)
 
+    def list_answered_seeds(self) -> set[str]:
+        """Return the seeds at which a node has answered. Thread-safe."""
+        return {*self._seeds.responders.copy()}
+
     def list_strangers(self) -> dict[str, str]:
         """Return the address that a node claims, by the seed at which it has answered.
 

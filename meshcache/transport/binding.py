@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import socket
+import sys
 from _socket import getaddrinfo  # not patched by gevent
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import Counter
@@ -16,7 +17,7 @@ from contextlib import closing, suppress
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from meshcache.config.address import parse
+from meshcache.config.address import Address, parse
 from meshcache.errors import ConfigError
 
 AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
@@ -28,6 +29,16 @@ BACKLOG: Final = 512
 
 own_ports: Final[set[int]] = set()
 """The ports on which this process's nodes and gateways have listened."""
+
+SEGMENT_BYTES: Final = 1220
+"""The data of a TCP packet of 1,280 bytes, which IPv6 requires every path to carry.
+
+A listener announces this limit and both ends keep to it, so a tunnel that drops larger
+packets without notice stalls no connection."""
+
+_IPV6_ADDR_PREFERENCES: Final = 72
+_IPV6_PREFER_SRC_PUBLIC: Final = 2
+"""Linux's values for RFC 5014, which Python has no names for."""
 
 
 class _Listener(Socket):
@@ -47,6 +58,11 @@ def listen(host: str, port: int) -> Socket | None:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if listener.family == socket.AF_INET6:  # "::" includes IPv4 on every system.
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        if not ip_address(found[4][0]).is_loopback:
+            with suppress(OSError):  # Some systems allow it only on a connection.
+                listener.setsockopt(
+                    socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES
+                )
         listener.bind(found[4])
         own_ports.add(listener.getsockname()[1])
         listener.listen(BACKLOG)
@@ -76,7 +92,7 @@ def choose_wildcard(host: str, advertised: str) -> str:
     """
     if ":" in advertised:
         return "::"
-    only_6 = ":" in (_find_default_source() or "")
+    only_6 = ":" in (find_default_source() or "")
     return "::" if only_6 else host
 
 
@@ -102,7 +118,7 @@ def find_address_towards(destinations: Destinations) -> str | None:
         found = Counter(filter(None, others or map(_find_source_beside, own)))
     else:
         found = Counter(own)
-    if not found or _find_default_source() in found:
+    if not found or find_default_source() in found:
         return None
     return min(found, key=lambda address: (":" in address, -found[address], address))
 
@@ -113,7 +129,7 @@ def find_default_address() -> str:
     Raises:
         ConfigError: there is no such route.
     """
-    found = _find_default_source()
+    found = find_default_source()
     if found is None:
         raise ConfigError(
             "bind is a wildcard and this machine has no default route to take its "
@@ -132,7 +148,13 @@ def _find_source_beside(own: str) -> str | None:
     return _find_source(str(address + 1)) or _find_source(str(address - 1))
 
 
-def _find_default_source() -> str | None:
+def is_own_address(host: str) -> bool:
+    """Return whether *host* is an IP address of this machine."""
+    return Address(host, 0).numeric and _find_source(host) == host
+
+
+def find_default_source() -> str | None:
+    """Return the same as `find_default_address`; None if there is no such route."""
     return next(filter(None, map(_find_source, _DOCUMENTATION_ADDRESSES)), None)
 
 
@@ -140,6 +162,11 @@ def _find_source(host: str) -> str | None:
     """Return the address from which this machine reaches *host*; sends nothing."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with suppress(OSError), closing(Socket(family, socket.SOCK_DGRAM)) as probe:
+        if family == socket.AF_INET6 and sys.platform == "linux":
+            with suppress(OSError):  # A temporary address would expire within days.
+                probe.setsockopt(
+                    socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC
+                )
         # A UDP socket picks its source address on connect, without a packet.
         probe.connect((host, 9))
         found = str(probe.getsockname()[0])

@@ -24,6 +24,7 @@ from meshcache.transport.binding import (
     choose_wildcard,
     find_address_towards,
     find_default_address,
+    find_default_source,
     listen,
     resolve_address,
 )
@@ -72,6 +73,7 @@ class Ports:
 
     Attributes:
         address, data_address: what this node advertises.
+        second_host: the address on the default route, if it has chosen another.
         entry_port: the fixed control port as other hosts see it; 0 if there is none.
         local_host: the IP address at which this machine's workers listen.
         worker_range: the control ports that workers without the fixed one use.
@@ -99,9 +101,10 @@ class Ports:
         self.worker_range: Final = worker_ports(wanted.port)
         public = parse(config.advertise, default_port=0) if config.advertise else None
         host = wanted.host
+        self.second_host: str | None = None
         if wanted.wildcard:
             if public is None and (found := find_address_towards(destinations)):
-                public = Address(found, 0)
+                public, self.second_host = Address(found, 0), find_default_source()
             host = choose_wildcard(host, public.host if public else "")
         try:
             self._host = str(resolve_address(host, 0)[4][0])

@@ -9,6 +9,7 @@ from typing import Final
 
 from meshcache.config.address import parse
 from meshcache.transport.binding import resolve_address
+from meshcache.transport.routes import routes
 
 CONNECT_TIMEOUT: Final = 2.0
 
@@ -22,7 +23,7 @@ def find_open_port(addresses: Iterable[str]) -> str:
     errors = []
     for address in dict.fromkeys(addresses):
         try:
-            found = resolve_address(*parse(address))
+            found = resolve_address(*parse(routes.apply(address)))
             # Not `socket`, which gevent may have replaced.
             with closing(_socket.socket(*found[:3])) as probe:
                 probe.settimeout(CONNECT_TIMEOUT)

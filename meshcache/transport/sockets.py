@@ -8,13 +8,15 @@ MAXMSGSIZE          a frame over the limit closes the connection
 TCP_MAXRT           a link breaks if a frame stays unconfirmed. The kernel confirms
 for a busy process, so this says nothing about the application, and SWIM still probes.
 TCP_KEEPALIVE_*     only listeners, to forget a vanished host. On a link, the short
-TCP_MAXRT would pass before a lost keep-alive is repeated.
+TCP_MAXRT would pass before a lost keep-alive is repeated. macOS lacks TCP_MAXRT, so its
+links have keep-alives too.
 no routing ids      CONNECT_ROUTING_ID and a forged identity abort the process
 one frame each      no option limits the number of parts; `inflow` does
 """
 
 from __future__ import annotations
 
+import sys
 from math import ceil
 from typing import Final, NamedTuple, TypeAlias, final
 
@@ -143,6 +145,8 @@ class Sockets:
             (zmq.RECONNECT_IVL_MAX, config.reconnect_max),
         ):
             dealer.setsockopt(option, int(seconds * 1000))
+        if sys.platform == "darwin":
+            keep_alive(dealer, config.heartbeat_interval)
 
     def _set_limits(self, socket: Socket, plane: Plane) -> None:
         for option, value in (
@@ -190,10 +194,11 @@ class Sockets:
         return fits
 
 
-def keep_alive(listener: zmq.Socket[bytes], every: float) -> None:
+def keep_alive(socket: zmq.Socket[bytes], every: float) -> None:
     """Probe idle connections, and repeat an unanswered probe after *every* seconds.
 
-    The interval is rounded up to whole seconds. Call this before binding. See tcp(7).
+    The interval is rounded up to whole seconds. Call this before binding or connecting.
+    See tcp(7).
     """
     interval = ceil(every)
     for option, value in (
@@ -204,4 +209,4 @@ def keep_alive(listener: zmq.Socket[bytes], every: float) -> None:
         (zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES),
         (zmq.TCP_MAXRT, 1000 * (LISTENER_KEEPALIVE + KEEPALIVE_PROBES * interval)),
     ):
-        listener.setsockopt(option, value)
+        socket.setsockopt(option, value)

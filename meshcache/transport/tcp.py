@@ -29,6 +29,7 @@ from meshcache.transport.channel import (
     report_handshake_failure,
 )
 from meshcache.transport.keys import Keyring
+from meshcache.transport.routes import routes
 
 CONNECT_TIMEOUT: Final = 0.5
 """Seconds for the TCP connection, which the kernel accepts even for a busy process."""
@@ -179,7 +180,7 @@ def connect(
     socket: Socket | None = None
     connection = None
     try:
-        host, port = parse(address)
+        host, port = parse(routes.apply(address))
         found = resolve_address(host, port)
         socket = Socket(*found[:3])
         # gVisor and macOS do not apply SO_SNDTIMEO to connect().

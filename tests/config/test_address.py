@@ -14,7 +14,7 @@ from meshcache.config.address import Address, parse
         ("[::1]:7946", Address("::1", 7946)),
         ("[0:0::0001]:1", Address("::1", 1)),
         ("[fe80::1%eth0]:1", Address("fe80::1%eth0", 1)),
-        ("Cache-1.Example.com.:65535", Address("cache-1.example.com", 65_535)),
+        ("Cache-1.Example.com.:65535", Address("cache-1.example.com.", 65_535)),
         ("my_service:1", Address("my_service", 1)),
     ],
 )

@@ -119,3 +119,28 @@ def test_a_worker_with_a_slow_lookup_advertises_the_address_of_its_sibling(tmp_p
     )
 
     assert ["100.64.0.5", "100.64.0.5"] == found.stdout.split()
+
+
+TEMPORARY_ADDRESS = """
+ip link add here type veth peer name there
+echo 0 > /proc/sys/net/ipv6/conf/here/accept_dad
+echo 2 > /proc/sys/net/ipv6/conf/here/use_tempaddr
+ip link set here up; ip link set there up
+ip -6 addr add 2001:db8:1::5/64 dev here nodad mngtmpaddr
+ip -6 route add default via 2001:db8:1::1 dev here
+ip -6 addr show temporary | grep -q inet6 && exec "$@"
+"""
+
+
+@pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+def test_a_host_advertises_its_lasting_ipv6_address(tmp_path):
+    command = ["unshare", "--net", "sh", "-c", TEMPORARY_ADDRESS, "sh", sys.executable]
+    found = subprocess.run(
+        [*command, "-c", NODE],
+        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+
+    assert "[2001:db8:1::5]:7946\n" == found.stdout

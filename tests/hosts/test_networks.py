@@ -22,7 +22,7 @@ neigh add 172.18.{host}.1 lladdr 02:00:00:00:00:77 dev public
 route add default via 172.18.{host}.1
 """
 ON_ALL_ADDRESSES = {"MESHCACHE_BIND": "0.0.0.0:7946"}
-SAVE = "[node.cache('c').set(key, bytes(range(256)) * 16) for key in range(8)]"
+SAVE = "[node.cache('c').set(key, bytes(range(256)) * 16) for key in range(20)]"
 
 
 @pytest.fixture
@@ -94,19 +94,17 @@ def test_the_first_warnings_and_the_doctor_name_an_unreachable_address(site, unt
 @pytest.mark.parametrize(
     "is_new", [False, pytest.param(True, marks=pytest.mark.release)]
 )
-def test_the_log_and_the_doctor_name_the_mtu(site, until, is_new):
-    def has_warned():
-        if not is_new:
-            site.run(1, SAVE)
-        return "MTU" in site.read_log(2 if is_new else 1)
-
+def test_a_path_that_drops_large_packets_costs_no_write(site, is_new):
     site.start(1)
     if not is_new:
         site.start(2), site.run(1), site.run(2)
-    drop(site, 1, "meta length > 1400"), drop(site, 2, "meta length > 1400")
+    drop(site, 1, "meta length > 1280"), drop(site, 2, "meta length > 1280")
+    for host in 1, 2:  # Otherwise the filter sees packets before they are divided.
+        run_on(site, host, "ip", "link", "set", "eth0", "gso_max_segs", "1")
     if is_new:
-        site.start(2)
+        site.start(2), site.run(1), site.run(2)
 
-    until(has_warned, 60)
+    site.run(1, SAVE)
 
-    assert "10.213.0.2:7947" in site.diagnose()["mtu"]
+    site.run(2, "len(node.cache('c').get_many(range(20))) == 20 or sys.exit('lost')")
+    assert "" == site.read_log(1) + site.read_log(2)
