@@ -141,6 +141,10 @@ class _Message:
             self.write_to_stderr(
                 traceback.format_exc() if logging.raiseExceptions else ""
             )
+        else:
+            is_due = _Exit.has_begun and self.level >= logging.WARNING
+            if is_due and _has_only_relays(self.logger):
+                self.write_to_stderr()
 
     def write_to_stderr(self, suffix: str = "") -> None:
         """Write to the descriptor, because a stuck handler may have locked the file."""
@@ -284,6 +288,27 @@ class _Queue:
             ).handle(BaseException)
         messages.popleft()
         self._handled += 1
+
+
+@final
+class _Exit:
+    has_begun = False
+
+
+def copy_warnings_to_stderr() -> None:
+    """Print further warnings too, where an exit function can have ended the logging."""
+    _Exit.has_begun = True
+
+
+def _has_only_relays(logger: logging.Logger | None) -> bool:
+    """Return whether all handlers pass records on, as to a queue or to loguru."""
+    handlers: list[logging.Handler] = []
+    while logger is not None and not logger.disabled:
+        handlers += logger.handlers
+        logger = logger.parent if logger.propagate else None
+    active = [each for each in handlers if not isinstance(each, logging.NullHandler)]
+    writes = any(isinstance(each, logging.StreamHandler) for each in active)
+    return bool(active) and not writes
 
 
 def _has_greenlets() -> bool:

@@ -157,3 +157,78 @@ def test_a_stuck_exit_handler_does_not_hold_up_the_handover(
             process.kill()
 
     assert len(KEYS) == len(things.get_many(KEYS))
+
+
+SERVICE = """
+import atexit, os, sys
+
+def count_exit():
+    print(meshcache.Cache("exits").incr("all"), flush=True)
+
+{before}
+import meshcache
+meshcache.start()
+{after}
+atexit.register(count_exit)
+sys.stdin.readline()
+"""
+DIRECT, CALLED = "atexit.register(os._exit, 0)", "atexit.register(lambda: os._exit(0))"
+ENDINGS = {
+    # The code before and after the import, and whether the node announces its leave.
+    "os._exit before": (DIRECT, "", True),
+    "os._exit after": ("", DIRECT, True),
+    "a call after": ("", CALLED, True),
+    "a call before": (CALLED + "; atexit.register(count_exit)", "", True),
+    "a kill before": ("atexit.register(os.kill, os.getpid(), 9)", "", False),
+}
+
+
+@pytest.mark.parametrize("name", ENDINGS)
+def test_an_exit_handler_that_ends_the_process_loses_nothing(
+    environ, make_node, free_port, until, name
+):
+    before, after, leaves = ENDINGS[name]
+    address = f"127.0.0.1:{free_port()}"
+    other = make_node(seeds=[address], secret=SECRET, directory=False, host_lane=False)
+    environ |= {"MESHCACHE_BIND": address, "MESHCACHE_SECRET": SECRET}
+    environ["MESHCACHE_SEEDS"] = other.me.address
+    command = [sys.executable, "-c", SERVICE.format(before=before, after=after)]
+    with subprocess.Popen(command, env=environ, stdin=subprocess.PIPE) as process:
+        try:
+            until(lambda: count_owners(other) == 2 and other.settled, 60)
+            things = fill(other)
+            (service,) = (m for m in other.members() if m.address == address)
+            process.communicate(b"exit\n", 60)
+        finally:
+            process.kill()
+
+    assert len(KEYS) == len(things.get_many(KEYS))
+    assert 1 + before.count("count_exit") == other.cache("exits").get("all")
+    states = {m.state.name for m in other.members() if m.node_id == service.node_id}
+    assert not leaves or states <= {"LEFT"}
+
+
+QUEUED_LOGS = """
+import atexit, logging.handlers, queue
+{before}
+log = logging.handlers.QueueListener(queue.SimpleQueue(), logging.FileHandler("log"))
+logging.root.addHandler(logging.handlers.QueueHandler(log.queue))
+log.start()
+atexit.register(log.stop)
+import meshcache
+meshcache.start(seeds="127.0.0.1:1").wait_ready()
+meshcache.Cache("sessions").set("visitor", "logged in")
+"""
+
+
+@pytest.mark.parametrize("before", ["", "import meshcache", f"import os; {DIRECT}"])
+def test_a_warning_of_the_stop_is_printed_if_an_exit_handler_ends_the_logging(
+    tmp_path, environ, before
+):
+    command = [sys.executable, "-c", QUEUED_LOGS.format(before=before)]
+
+    done = subprocess.run(
+        command, env=environ, cwd=tmp_path, capture_output=True, check=True
+    )
+
+    assert 1 == done.stderr.count(b"They are lost")

@@ -13,7 +13,8 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from typing import Final, NoReturn, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic
@@ -28,6 +29,7 @@ from meshcache.lifecycle.servers import (
 )
 from meshcache.lifecycle.servers.stacks import is_in, list_calls, list_own_calls
 from meshcache.lifecycle.shutdown import TOLD, UNEXPLAINED, Notice
+from meshcache.logs import copy_warnings_to_stderr
 
 _Hook: TypeAlias = Callable[[], None]
 
@@ -38,6 +40,7 @@ _FORKS: Final = (
 )
 """Prefixes of the calls that end a child with `os._exit`. A spawned one exits."""
 _LAST_PRIORITY: Final = -1000
+_OS_EXIT: Final = os._exit
 
 
 @final
@@ -46,16 +49,39 @@ class _Checked:
     is_exiting = False
 
 
-def call_at_exit(stop: _Hook) -> None:
+def call_at_exit(stop: _Hook, hand_over: _Hook, leave: _Hook) -> None:
     """Call *stop* after all functions of `atexit`, whenever they were registered.
 
     Those run in reverse order, and none can be put first. But CPython releases their
     arguments after the last has run, while other threads still work.
+
+    One of them may end the logging, hang, or end the process, so the stop is prepared.
+
+    Args:
+        stop: stops all nodes. It also runs if such a function calls `os._exit`.
+        hand_over: runs before the functions that are registered already.
+        leave: runs before all functions, if `os._exit` itself is one of them.
     """
+    exiting: set[int] = set()
+
+    def stop_once() -> None:
+        """Leave a watchdog's `os._exit` alone, and one that interrupts the stop."""
+        if threading.get_ident() in exiting:
+            exiting.clear()
+            stop()
+
+    def prepare_exit() -> None:
+        _note_exit()
+        copy_warnings_to_stderr()
+        exiting.add(threading.get_ident())
+        if _is_exit_function(_OS_EXIT):
+            leave()
+        _stop_before_os_exit(stop_once)
 
     class Last:
         def __del__(self) -> None:
             try:
+                exiting.clear()
                 stop()
             finally:
                 logging.shutdown()
@@ -63,11 +89,30 @@ def call_at_exit(stop: _Hook) -> None:
     def begin_exit() -> None:
         _note_exit()
         atexit.register(id, Last())
+        hand_over()
 
     atexit.unregister(logging.shutdown)  # The stop may have to warn.
     atexit.register(begin_exit)
     if not threading.main_thread().is_alive():  # It may be too late for begin_exit.
         atexit.register(id, Last())
+    # This hook runs just before `atexit`, so what it registers there comes first.
+    with suppress(RuntimeError):  # The exit has begun.
+        threading._register_atexit(atexit.register, prepare_exit)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def _is_exit_function(function: object) -> bool:
+    """Return whether `atexit` will call *function*. Only `unregister` shows them."""
+    seen: list[object] = []
+
+    class Viewer:  # noqa: PLW1641
+        def __call__(self) -> None: ...
+
+        def __eq__(self, other: object) -> bool:
+            seen.append(other.func if isinstance(other, partial) else other)
+            return False
+
+    atexit.unregister(Viewer())
+    return any(each is function for each in seen)
 
 
 def follow_server(stop: _Hook, stop_job: _Hook, pause: _Hook, drain: _Hook) -> None:

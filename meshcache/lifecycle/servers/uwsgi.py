@@ -6,6 +6,7 @@ Its master skips `atexit`, so a node there leaves once a worker's has joined.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -85,6 +86,13 @@ def _read_option(name: str) -> Any:
     return 0 if value in {b"false", b"off", b"no", b"0"} else value
 
 
+def _read_number(name: str) -> int:
+    """Return an option as uWSGI's `strtoul` does, which ignores the rest of a line."""
+    value = _read_option(name)
+    digits = re.match(rb"\s*\+?(\d+)", value) if isinstance(value, bytes) else None
+    return int(digits[1]) if digits else 0
+
+
 @rely_on("uWSGI")
 def find_remedy() -> str | None:
     """Return what to change if a stop could skip a worker's `atexit`.
@@ -124,7 +132,7 @@ def read_notice() -> Notice | None:
     uwsgi = sys.modules["uwsgi"]
     workers = [*uwsgi.workers()]
     served = workers.pop(number - 1)["delta_requests"]
-    if 0 < int(_read_option("max-requests")) <= served:
+    if 0 < _read_number("max-requests") <= served:
         return Notice(RECYCLED if uwsgi.numproc > 1 else Expect.NOTHING)
     if any(each["status"].startswith((b"busy", b"sig")) for each in workers):
         return Notice(UNEXPLAINED | Expect.SIBLING_DIES)
