@@ -22,7 +22,6 @@ from meshcache.atomic.record import (
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, ChosenDelay, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
-from meshcache.config.capacity import LARGE_VALUE_ADVICE
 from meshcache.errors import (
     MeshCacheError,
     NodeClosed,
@@ -237,7 +236,7 @@ class Keyspace:
             self._region, self.runtime, Verb.SET, keys, bodies, [NEVER] * len(keys)
         )
         for _, item, result in results:
-            writes.check_result(item, result)
+            writes.check_result(self._region, item, result)
 
     def delete(self, keys: list[bytes]) -> Steps[int]:
         """Delete keys, and return how many existed."""
@@ -263,10 +262,11 @@ class Keyspace:
         return body
 
     def _size_error(self, full_key: bytes) -> ValueTooLarge:
+        advice = writes.advise_more_room(self._region.runtime)
         return ValueTooLarge(
             f"key {redact_key(full_key)} was not written: the value or transaction "
             f"exceeds max_value_bytes={self._max_value_bytes} or the room in the "
-            f"store; store less under one key, or {LARGE_VALUE_ADVICE}"
+            f"store; store less under one key, or {advice}"
         )
 
     # --- atomic commands ---------------------------------------------------------
@@ -340,7 +340,7 @@ class Keyspace:
             yield Subject("write", region.name, (hashed,))
             results = [written]
             yield from shield(region, runtime, write.confirm(results, began))
-            writes.check_result(item, results[0])
+            writes.check_result(region, item, results[0])
         return found
 
     def _send_program(self, key: bytes, program: Program) -> Steps[Result]:

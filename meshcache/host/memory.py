@@ -135,17 +135,18 @@ def reserve(fd: int, start: int, end: int, left: int) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def make_reserver(memory: mmap.mmap, path: Path) -> Callable[[int, int], bool]:
+def make_reserver(memory: mmap.mmap, path: Path | None) -> Callable[[int, int], bool]:
     """Return a function that allocates a range of a mapped file, or returns False.
 
     The function runs under a lock, so the container's limit is read beforehand.
+    Private memory has no *path*.
     """
-    left = read_free_memory(path.parent)
+    left = read_free_memory(path and path.parent)
 
     def take(start: int, end: int) -> bool:
         try:
             _check(end - start, left)
-            if not _populate(memory, start, end):
+            if not _populate(memory, start, end) and path is not None:
                 fd = os.open(path, os.O_RDWR | getattr(os, "O_NOFOLLOW", 0))
                 try:
                     reserve(fd, start, end, left)
@@ -186,7 +187,7 @@ def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
     return True
 
 
-def read_free_memory(store: Path) -> int:
+def read_free_memory(store: Path | None) -> int:
     """Return how many bytes the container may still use for the store in a folder."""
     return find_tightest_limit(store).free
 
@@ -214,8 +215,8 @@ class Limit(NamedTuple):
     usage_file: Path | None = None
 
 
-def find_tightest_limit(store: Path) -> Limit:
-    """Return the limit that leaves the least memory to the store in a folder.
+def find_tightest_limit(store: Path | None) -> Limit:
+    """Return the limit that leaves the least to a folder's store, or a private one.
 
     A store that survives a restart of its container stays charged to the pod, whose
     cgroup a container cannot see. So a container counts all of the store as its own.
@@ -231,7 +232,7 @@ def find_tightest_limit(store: Path) -> Limit:
                 continue
             taken = int((folder / used).read_text()) - _count_reclaimable(sizes)
             is_container = folder in {cgroups.MOUNT, cgroups.MOUNT / "memory"}
-            if is_container and "shmem" in sizes:
+            if store is not None and is_container and "shmem" in sizes:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
             if (free := limit - limit // _KEPT_FREE - max(0, taken)) < tightest.free:
                 tightest = Limit(limit, free, folder / used)
@@ -309,14 +310,13 @@ def _read_memory_stat(folder: Path) -> dict[str, int]:
 
 
 def _count_reclaimable(sizes: dict[str, int]) -> int:
-    """Return a cgroup's clean page cache and slab, which the kernel frees on demand.
+    """Return a cgroup's page cache and slab, which the kernel frees on demand.
 
-    The file lists exclude shared memory, and therefore the store itself.
+    It writes dirty pages back first. The file lists exclude shared memory, and
+    therefore the store itself.
     """
     cached = sizes.get("inactive_file", 0) + sizes.get("active_file", 0)
-    unwritten = "file_dirty", "file_writeback", "dirty", "writeback"
-    clean = max(0, cached - sum(sizes.get(name, 0) for name in unwritten))
-    return clean + sizes.get("slab_reclaimable", 0)
+    return cached + sizes.get("slab_reclaimable", 0)
 
 
 def _limits() -> list[tuple[Path, str, str]]:

@@ -42,7 +42,7 @@ _log = Logger("meshcache.store", defer=True)
 
 def manage_memory(handle: StoreHandle) -> None:
     """Renew reservations, lift caps, and warn of a full store. Call it regularly."""
-    store, limit = handle.store, _find_limit(handle)
+    store, limit = handle.store, find_limit(handle)
     renew_reservations(store, monotonic())
     lift_caps(handle)
     # An observer, which asks for no memory, leaves the warning to the application.
@@ -55,11 +55,9 @@ def manage_memory(handle: StoreHandle) -> None:
         warn_if_reserved_evicted(store, monotonic(), limit)
 
 
-def _find_limit(handle: StoreHandle) -> str | None:
+def find_limit(handle: StoreHandle) -> str | None:
     """Return the name of what keeps the store below `max_bytes`, if anything does."""
     store, path = handle.store, handle.path
-    if path is None:
-        return None
     is_short = any(map(has_cap, store.headers)) or is_reduced(path, store)
     return describe_limit(path) if is_short else None
 
@@ -163,7 +161,7 @@ def lift_caps(handle: StoreHandle) -> None:
     """Lift the caps of all rings for which there is memory now. Call it regularly."""
     steps = MAX_STEPS
     for number, header in enumerate(handle.store.headers):
-        if has_cap(header) and steps and handle.path is not None:
+        if has_cap(header) and steps:
             with suppress(
                 OSError, ValueError, LockUnavailable
             ):  # The next call tries again.
@@ -171,7 +169,7 @@ def lift_caps(handle: StoreHandle) -> None:
 
 
 def _lift_segment(
-    handle: StoreHandle, folder: Path, number: int, max_steps: int
+    handle: StoreHandle, folder: Path | None, number: int, max_steps: int
 ) -> int:
     """Lift a segment's caps, and compact the main ring up to its new part.
 
@@ -180,7 +178,7 @@ def _lift_segment(
     """
     store, header = handle.store, handle.store.headers[number]
     memory = handle.memory(number)
-    reserve = make_ring_reserver(memory, folder / str(number), store)
+    reserve = make_ring_reserver(memory, folder and folder / str(number), store)
     allocator = Allocator(Entries(store.shared, memory))
     target = 0
 

@@ -57,7 +57,10 @@ from meshcache.host.locks import (
     ByteLock,
     Locks,
 )
-from meshcache.host.memory import allocate_private, read_boot_id
+from meshcache.host.memory import (
+    allocate_private,
+    read_boot_id,
+)
 from meshcache.host.preparation import (
     Size,
     create_files,
@@ -67,7 +70,7 @@ from meshcache.host.preparation import (
     reuse_files,
 )
 from meshcache.host.recovery import map_recovery
-from meshcache.host.room import make_ring_reserver
+from meshcache.host.room import fit_private_size, make_ring_reserver
 from meshcache.host.seals import write_seal
 from meshcache.host.upgrade import list_earlier_stores, migrate
 from meshcache.host.wakeups import Sleepers, Waker
@@ -219,8 +222,9 @@ class StoreHandle:
         return self.store.count_unreserved()
 
     def memory(self, number: int) -> mmap:
-        """Map a segment's file."""
-        assert self.path is not None
+        """Map a segment's file, or return its private memory."""
+        if self.path is None:
+            return self._memories[number]
         return map_existing(self.path / str(number))
 
     def _reopen(self, number: int) -> Parts:
@@ -278,11 +282,8 @@ class StoreHandle:
 
     def _reserver(self, number: int) -> Reserve:
         """Return the function that reserves memory in a segment's file."""
-        if self.path is None:
-            return lambda _start, _end: True
-        return make_ring_reserver(
-            self._memories[number], self.path / str(number), self.store
-        )
+        path = self.path and self.path / str(number)
+        return make_ring_reserver(self._memories[number], path, self.store)
 
     def sleep(self, lease: LoadLease, hashed: int, seconds: float) -> None:
         """Sleep until another caller's lease ends, for at most *seconds*."""
@@ -455,18 +456,21 @@ def open_private_store(
 ) -> StoreHandle:
     """Create a store in this process's private memory.
 
+    Under a container's memory limit it grows step by step, as a shared store does.
+
     Args:
         max_bytes: its size.
         greenlets: whether gevent has patched threading.
         host: the store's id in the cluster; random by default.
         copy_bytes: the memory for copies of other hosts' entries.
     """
+    max_bytes, is_limited = fit_private_size(max_bytes)
     layout = Layout.for_bytes(max_bytes)
     shared = allocate_private(shared_bytes(max_bytes))
     Shared.format(shared, host=host or draw_store_id(), boot=1, max_bytes=max_bytes)
     memories = [allocate_private(layout.total) for _ in range(SEGMENTS)]
     for memory in memories:
-        format_segment(memory, layout, reserved=True)
+        format_segment(memory, layout, reserved=not is_limited)
     handle = StoreHandle(shared, memories, greenlets=greenlets, copy_bytes=copy_bytes)
     handle.users = 1
     return handle

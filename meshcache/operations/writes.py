@@ -33,6 +33,7 @@ from meshcache.errors import (
     ValueTooLarge,
 )
 from meshcache.hashing import key_hash, partition_of
+from meshcache.host.pressure import find_limit
 from meshcache.lifecycle.lifecycle import NodeState
 from meshcache.model import store_of
 from meshcache.operations.lookups import Keys
@@ -683,10 +684,12 @@ def resolve_result(
     if region.lenient and isinstance(result, Unreached):
         region.report_failed_write(_unreachable_error(item, result))
         return _result_when_ignored(verb, item)
-    return check_result(item, result)
+    return check_result(region, item, result)
 
 
-def check_result(item: Change, result: WriteResult | Unreached) -> WriteResult:
+def check_result(
+    region: Region, item: Change, result: WriteResult | Unreached
+) -> WriteResult:
     """Return *result*, or raise its error."""
     if isinstance(result, Unreached):
         raise _unreachable_error(item, result)
@@ -700,8 +703,8 @@ def check_result(item: Change, result: WriteResult | Unreached) -> WriteResult:
         raise ValueTooLarge(
             f"the value of {redact_key(item.key)} takes {len(item.value)} bytes, over "
             "its owner's max_value_bytes or the room that other caches have not "
-            f"reserved in its store; store a smaller value, or on every host "
-            f"{LARGE_VALUE_ADVICE}"
+            "reserved in its store; store a smaller value, or on every host "
+            f"{advise_more_room(region.runtime)}"
         )
     if result.status is Status.NOT_A_NUMBER:
         raise NotANumber(
@@ -709,6 +712,18 @@ def check_result(item: Change, result: WriteResult | Unreached) -> WriteResult:
             "cannot be incremented; delete it, or use another key"
         )
     return result
+
+
+def advise_more_room(runtime: Runtime | None) -> str:
+    """Return which limit to raise for a value that a store has refused."""
+    if runtime is not None and (limit := find_limit(runtime.handle)):
+        return f"raise {limit}, which keeps this host's store below max_bytes"
+    if runtime is None or runtime.alone:
+        return LARGE_VALUE_ADVICE
+    return (
+        f"{LARGE_VALUE_ADVICE}. If a host has logged that its store cannot grow, raise "
+        "the memory limit or the size of the file system that it names"
+    )
 
 
 def check_disabled(region: Region, what: str) -> bool:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from meshcache import Node
-from meshcache.host import cgroups, memory
+from meshcache.errors import ValueTooLarge
+from meshcache.host import cgroups, memory, pressure
 from meshcache.host.pressure import lift_caps
 from meshcache.host.resize import resize_if_needed
 from meshcache.host.room import fit_size
-from meshcache.host.stores import open_store
+from meshcache.host.stores import open_private_store, open_store
 from meshcache.store import reserves
 from meshcache.store.layout import MAIN, Ring
 from tests.host.test_stores import opened, read, write
@@ -26,14 +29,14 @@ V2 = "0::/", "", "memory.max", "memory.current"
     [
         (V2, "file 800\ninactive_file 500\nactive_file 300", 750),
         (V2, "file 800\nshmem 800\ninactive_file 0", 0),
-        (V2, "inactive_file 800\nfile_dirty 200\nfile_writeback 100", 450),
-        (V1, "inactive_file 1\ntotal_inactive_file 800\ntotal_dirty 100", 650),
+        (V2, "inactive_file 800\nfile_dirty 200\nfile_writeback 100", 750),
+        (V1, "inactive_file 1\ntotal_inactive_file 800\ntotal_dirty 100", 750),
         (V2, "slab_reclaimable 300\nslab_unreclaimable 500", 250),
         (V1, "hierarchical_memory_limit 500\ntotal_inactive_file 800", 300),
         (V2, "unreadable", 0),
     ],
 )
-def test_only_clean_page_cache_is_available(
+def test_page_cache_is_available_even_if_it_is_dirty(
     tmp_path, monkeypatch, version, stat, available
 ):
     line, folder, limit, usage = version
@@ -142,6 +145,57 @@ def test_a_host_gets_its_share_of_the_keys_once_its_memory_is_free(
     until(lambda: second.stats()["caches"]["things"]["entries"] > 150, 30)
     assert [8, 8] == [member.weight for member in first.members()]
     assert values == first.cache("things").get_many(values)
+
+
+def test_a_store_keeps_its_size_if_the_room_is_a_little_short(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory, "read_free_space", lambda _: (128 << 20) - 4096)
+
+    assert 128 << 20 == fit_size(tmp_path, 128 << 20, 0)
+
+
+def test_a_value_that_a_reduced_store_refuses_names_the_real_limit(
+    monkeypatch, make_node
+):
+    monkeypatch.setattr(memory, "read_free_space", lambda _: 16 << 20)
+    node = make_node(max_bytes="64MB")
+
+    with pytest.raises(ValueTooLarge, match="raise the size of the file system at"):
+        node.cache("reports").set("large", bytes(5_000_000))
+
+
+@pytest.fixture
+def container(monkeypatch):
+    """A limit of 40 MB, of which a test sets what is `free`."""
+    state = SimpleNamespace(free=0)
+
+    def find_limit(_store):
+        return memory.Limit(40_000_000, state.free, Path("usage"))
+
+    monkeypatch.setattr(memory, "find_tightest_limit", find_limit)
+    return state
+
+
+def test_a_private_store_is_smaller_than_its_container(container):
+    assert 32_000_000 == open_private_store(100_000_000).store.shared.max_bytes
+
+
+def test_a_private_store_grows_only_while_its_container_has_memory(container):
+    def count_kept():
+        keys = [b"c\0%d" % number for number in range(2000)]
+        for key in keys:
+            write(handle, key, bytes(4000))
+        return sum(read(handle, key) is not None for key in keys)
+
+    handle = opened(open_private_store(20_000_000))
+
+    assert 0 < count_kept() < 600  # The first step of each ring.
+    assert "the container's memory limit (now 40MB)" == pressure.find_limit(handle)
+
+    container.free = 30_000_000
+    for _ in range(10):
+        pressure.lift_caps(handle)
+
+    assert (2000, None) == (count_kept(), pressure.find_limit(handle))
 
 
 def test_a_file_system_without_a_size_sets_no_limit(tmp_path, monkeypatch):
