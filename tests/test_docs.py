@@ -90,6 +90,7 @@ def check_examples(path: Path, tmp_path: Path) -> None:
         "PYTHONPATH": os.pathsep.join([str(ROOT), *filter(None, sys.path)]),
         "MESHCACHE_RUNTIME_DIR": str(tmp_path),
         "DASHBOARD_TOKEN": "a-token-for-this-test",
+        "MESHCACHE_GATEWAY_PASSWORD": "a-password-for-this-test",
         "SENTRY_DSN": "",
     }
     run = subprocess.run(

@@ -11,10 +11,10 @@ from mmap import mmap
 from typing import Final
 
 from meshcache import native
-from meshcache.hashing import key_hash, strip_variant
+from meshcache.hashing import PARTITION_SHIFT, key_hash, strip_variant
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
-from meshcache.store.layout import UNIT, WAYS
+from meshcache.store.layout import BACKUP_BIT, UNIT, WAYS
 from meshcache.store.record import FIXED_BYTES
 from meshcache.store.store import Store, StoreSteps
 
@@ -69,7 +69,7 @@ def list_keys(
         prefix: of full keys without their variant, or `ALL_KEYS`.
         cursor: 0, or the cursor from the previous call.
         now: monotonic seconds.
-        any_state: whether to include partitions that this host does not serve.
+        any_state: whether to include the copies of partitions that others serve.
 
     Returns:
         the next cursor, 0 after the last key; and the keys.
@@ -99,9 +99,12 @@ def list_keys(
         end, keys = select_keys(slots, units, start, ENTRIES_PER_STEP)
         for key in keys:
             is_internal = prefix == ALL_KEYS and key[:1] <= b"\0"
-            if not is_internal and (
-                entries.live_version(key, hashed := key_hash(key), now)
-                or (any_state and entries.get_left(key, hashed, now))
+            hashed = key_hash(key)
+            is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
+            if is_internal or (is_copy and not any_state):
+                continue
+            if entries.live_version(key, hashed, now) or (
+                any_state and entries.get_left(key, hashed, now)
             ):
                 found.append(key)
         position = step.encode(slot + end) if slot + end < used else 0

@@ -65,3 +65,32 @@ def test_redis_py_as_client_of_a_cluster(hosts, port_of, until):
             client.get(f"k{number}") for number in range(50)
         }
         assert 50 == client.dbsize(target_nodes=client.PRIMARIES)
+
+
+def test_redis_py_as_client_of_a_cluster_with_protocol_3(hosts, port_of):
+    cluster = pytest.importorskip("redis.cluster")
+
+    with cluster.RedisCluster("127.0.0.1", port_of(hosts[0]), protocol=3) as client:
+        client.set("key", "value")
+
+        assert b"value" == client.get("key")
+
+
+@pytest.mark.slow
+def test_scan_returns_each_key_once_with_backups(make_node, tmp_path, until):
+    redis = pytest.importorskip("redis")
+    settings = {"secret": "a secret for two", "directory": False, "replicas": 1}
+    first = make_node(seeds="127.0.0.1:1", redis=0, **settings)
+    (folder := tmp_path / "second").mkdir()
+    second = make_node(seeds=first.me.address, runtime_dir=folder, **settings)
+    keys = [b"%03d" % number for number in range(200)]
+    with redis.from_url(first.redis_url) as client:
+        until(
+            lambda: len(first.members()) == 2 and first.settled and second.settled, 30
+        )
+        client.mset(dict.fromkeys(keys, 1))
+        until(
+            lambda: min(n.stats()["store"]["entries"] for n in (first, second)) >= 200
+        )
+
+        assert keys == sorted(client.scan_iter())

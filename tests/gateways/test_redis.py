@@ -386,6 +386,26 @@ def test_unsupported_features_are_logged_once_and_counted(redis, member, caplog)
     assert "secret" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("command", "count"),
+    [
+        ("HSCAN h 0 COUNT 5 novalues", 1),
+        ("HSCAN h 0 MATCH novalues", 0),
+        ("SET k new IFEQ old", 1),
+        ("SET k IFEQ EX 5", 0),
+        ("SUBSCRIBE __keyevent@0__:expired", 1),
+        ("PSUBSCRIBE __key*__:*", 1),
+        ("SUBSCRIBE __keys", 0),
+    ],
+)
+def test_unsupported_options_and_events_are_counted(redis, member, command, count):
+    before = member.stats()["gateways"]["unsupported"]
+
+    redis.call(*command.split())
+
+    assert before + count == member.stats()["gateways"]["unsupported"]
+
+
 def test_a_script_on_several_keys_is_refused(redis):
     redis.call("MSET", "a", "me", "b", "me")
 

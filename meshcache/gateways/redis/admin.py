@@ -256,4 +256,6 @@ def command_(session: Session, request: Request) -> Response:
 def _encode_command(entry: Command) -> bytes:
     name, arity = resp.bulk(entry.name), resp.integer(entry.arity)
     flags = resp.array(map(resp.simple, entry.flags))
-    return resp.array([name, arity, flags, *map(resp.integer, entry.keys)])
+    # Redis 7 adds ACL categories, tips, key specifications and subcommands.
+    unused = [resp.array([])] * 4
+    return resp.array([name, arity, flags, *map(resp.integer, entry.keys), *unused])

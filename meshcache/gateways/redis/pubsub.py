@@ -18,6 +18,7 @@ from meshcache.operations.steps import Steps
 from meshcache.patterns import compile_glob
 
 _MAX_SUBSCRIPTIONS: Final = 2**20
+_KEY_EVENTS: Final = b"__keyspace@", b"__keyevent@", b"__key*"
 
 
 @command("publish", 3, "pubsub fast")
@@ -36,6 +37,9 @@ def subscribe(session: Session, request: Request) -> Response:
         )
     if kind == b"psubscribe":
         check_pattern(max(names, key=len))
+    if any(name.startswith(_KEY_EVENTS) for name in names):
+        # It is confirmed, as by a Redis that has these events switched off.
+        session.clients.report_unsupported("keyspace notifications")
     replies = []
     for name in names:
         session.gateway.channels.subscribe(session, name, pattern=kind == b"psubscribe")

@@ -23,6 +23,12 @@ from meshcache.gateways.redis.parser import ARGUMENT_OVERHEAD, RespParser
 from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
 
+_LACKING_OPTIONS: Final = {
+    b"set": {b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"},
+    b"hscan": {b"NOVALUES"},
+}
+"""Options that Redis or Valkey has after a command's first two arguments."""
+
 _GET_WORDS: Final = 2
 _SUBSCRIBER_COMMANDS: Final = frozenset(
     b"subscribe psubscribe unsubscribe punsubscribe ping quit reset".split()
@@ -218,12 +224,22 @@ class Session(Connection):
             )
         if not matches_arity(command.arity, request):
             raise arity_error(command.name)
+        if command.name in _LACKING_OPTIONS and request[3:]:
+            self._check_options(command.name, request)
         if self.subscriber_mode and command.name not in _SUBSCRIBER_COMMANDS:
             raise CommandError(
                 f"ERR Can't execute {quote(command.name)}: only (P|S)SUBSCRIBE / "
                 "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
         return command
+
+    def _check_options(self, name: bytes, request: Request) -> None:
+        words = map(bytes.upper, request[3:])
+        for word in words:
+            if word in _LACKING_OPTIONS[name]:
+                raise self.refuse(f"{name.decode().upper()} with {word.decode()}")
+            if word == b"MATCH":
+                next(words, None)
 
     def _execute_gets(self, keys: _GetBatch) -> Steps[bytes]:
         special = self.transaction is not None or self.tracking or self.subscriber_mode
