@@ -6,6 +6,7 @@ import http
 import os
 import subprocess
 import sys
+import tracemalloc
 from collections import OrderedDict
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal, localcontext
@@ -13,6 +14,7 @@ from io import BytesIO
 from itertools import combinations
 from pathlib import Path
 from struct import pack
+from types import SimpleNamespace
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -25,9 +27,12 @@ from meshcache.codec.keys import (
     MAX_KEY_BYTES,
     MAX_KEY_DEPTH,
     decode_key,
+    encode_argument,
     encode_key,
+    strip_details,
 )
 from meshcache.codec.scalars import SCALARS
+from meshcache.codec.sizes import measure_least
 from meshcache.codec.types import key_name, register
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.model import State
@@ -637,3 +642,45 @@ def test_corrupt_key_is_rejected_or_decodes_to_another_key(known, value, data):
         return
 
     assert bytes(damaged) == encode_key(read)
+
+
+def double_lists(times):
+    value = [0]
+    for _ in range(times):
+        value = [value, value]
+    return value
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: (double_lists(30),),
+        lambda: SimpleNamespace(inner=[[1] * 100_000] * 100_000),
+        lambda: dict.fromkeys(range(100_000), [0.5] * 5000),
+    ],
+)
+def test_an_argument_that_would_pass_its_limit_is_refused_before_it_is_encoded(make):
+    value = make()
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueTooLarge, match="over the limit of 4,026,531,840"):
+            encode_argument(value)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 200_000_000
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        double_lists(15),
+        [0, -1, 15, 16, 2**70, 0.5, None, True, "", "é" * 16_000, b"x" * 70_000],
+        {"a": {1, 2}, (1, b"b"): frozenset({"c"}), "": [(), {}]},
+    ],
+    ids=["shared", "scalars", "containers"],
+)
+def test_an_argument_is_never_measured_as_longer_than_it_is(value):
+    assert measure_least(value, {}, 32) <= len(strip_details(encode_argument(value)))
