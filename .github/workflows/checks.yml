@@ -32,7 +32,7 @@ jobs:
           persist-credentials: false
       - run: git config --system --add safe.directory "$PWD"
       - if: inputs.stages == 'release'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
       - name: Run the stages
         env:
           STAGES: ${{ inputs.stages }}
