@@ -142,7 +142,7 @@ def test_only_a_node_greets(make_host):
 
 def explain_refusal(port, handshake_timeout=5.0):
     link = SimpleNamespace(
-        endpoint=f"127.0.0.1:{port}", established=False, is_explained=True
+        dialled=f"127.0.0.1:{port}", established=False, is_explained=True
     )
     sockets = SimpleNamespace(has_secret=True, handshake_timeout=handshake_timeout)
     links._explain_refusal(link, sockets)
