@@ -399,6 +399,19 @@ def test_only_the_url_of_a_cached_route_asks_the_cluster(
     assert asks == bool(calls)
 
 
+@pytest.mark.filterwarnings("ignore:The `root_path` parameter is deprecated")
+@pytest.mark.parametrize("path", ["/tea", "/api/tea"])
+def test_a_wrapped_application_may_have_its_own_root_path(ask, path):
+    inner = FastAPI(root_path="/api")
+    inner.get("/tea")(cached(60)(lambda: 1))
+    inner.put("/tea")(lambda: 1)
+    app = ResponseCache(inner)
+
+    assert [False, True] == [is_hit(ask(app, path)) for _ in range(2)]
+    ask(app, path, "PUT")
+    assert not is_hit(ask(app, path))
+
+
 def test_a_route_that_matches_by_a_header_hides_no_other(ask):
     class Versioned(Route):
         def matches(self, scope):

@@ -43,7 +43,8 @@ class Paths:
         """Whether a GET of this request's URL may reach a `cached` endpoint."""
         path, router = scope["path"], self._router
         if router is not None:
-            root = scope.get("root_path")
+            # A wrapped FastAPI application has yet to put its own into the scope.
+            root = getattr(router, "root_path", None) or scope.get("root_path")
             if root and f"{path}/".startswith(f"{root}/"):
                 path = path[len(root) :]
         elif get_endpoint(scope) or hasattr(scope.get("route_handler"), "is_mount"):
