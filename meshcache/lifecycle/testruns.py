@@ -15,7 +15,10 @@ import os
 import re
 import sys
 from collections.abc import Callable
+from dis import get_instructions
+from itertools import pairwise
 from shutil import rmtree
+from types import FrameType
 from typing import Any, Final, final
 
 from meshcache.config import Keywords
@@ -154,13 +157,23 @@ def _is_unittest_run() -> bool:
     from threading import main_thread  # noqa: PLC0415 - unittest has imported it
 
     frame = sys._current_frames().get(main_thread().ident or 0, sys._getframe())  # noqa: SLF001
-    while frame.f_globals.get("__name__") not in _RUNNERS:
+    while not (frame.f_globals.get("__name__") in _RUNNERS or _is_test_script(frame)):
         if frame.f_back is None:
-            main = vars(sys.modules["__main__"])
-            is_named_so = _TEST_SCRIPT.search(str(main.get("__file__")))
-            return bool(is_named_so and {"unittest", "TestCase"} & main.keys())
+            return False
         frame = frame.f_back
     return True
+
+
+def _is_test_script(frame: FrameType) -> bool:
+    """Return whether *frame* is that of a script that defines or runs test cases."""
+    code = frame.f_code
+    if frame.f_globals.get("__name__") != "__main__":
+        return False
+    if not _TEST_SCRIPT.search(code.co_filename):
+        return False
+    return any(name.endswith("TestCase") for name in code.co_names) or (
+        ("unittest", "main") in pairwise(op.argval for op in get_instructions(code))
+    )
 
 
 def is_django_test_run() -> bool:

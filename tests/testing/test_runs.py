@@ -137,3 +137,29 @@ def test_a_program_that_is_no_run_of_tests_shares_the_cache(run, node, program):
     run("-c", f"{program}; import shop; shop.notes.set('served', shop.rate())")
 
     assert {"served": "real"} == node.cache("notes").get_many(["served", "note"])
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_run"),
+    [("def main(): pass\nmain()", False), ("unittest.main('test_shop')", True)],
+)
+def test_a_script_is_no_run_of_tests_by_its_name_and_imports_alone(
+    run, node, tmp_path, *, ending, is_run
+):
+    script = tmp_path / "project" / "ab_test.py"
+    script.write_text(f"import unittest.mock, shop\nshop.notes.set('a', 1)\n{ending}")
+
+    assert 0 == run(script.name).returncode
+    assert is_run == (node.cache("notes").get("a") is None)
+
+
+def test_a_test_that_listens_is_not_taken_for_a_host_of_a_cluster(run, tmp_path):
+    (tmp_path / "project" / "test_live.py").write_text(
+        "import socket, time, unittest, shop\n"
+        "class Live(unittest.TestCase):\n"
+        "    def test(self):\n"
+        "        with socket.create_server(('127.0.0.1', 0)):\n"
+        "            time.sleep(1)\n"
+    )
+
+    assert run("-m unittest test_live").stderr.startswith(".\n")

@@ -89,7 +89,7 @@ def has_sub_interpreters() -> bool:
 
 def has_network_settings() -> bool:
     """Return whether the environment makes this host one of several."""
-    return not _NETWORK_VARIABLES.isdisjoint(os.environ)
+    return any(os.environ.get(name, "").strip() for name in _NETWORK_VARIABLES)
 
 
 def is_serving() -> bool:
