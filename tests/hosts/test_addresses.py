@@ -25,18 +25,19 @@ print(node.members()[0].address)
 """
 
 
+def run_in_network(setup, folder, *program):
+    """Return what a Python *program* prints in a network that *setup* has made."""
+    shell = "unshare", "--net", "sh", "-c", setup, "sh"
+    environ = {"MESHCACHE_RUNTIME_DIR": str(folder), "MESHCACHE_LINGER": "0"}
+    command = [*shell, sys.executable, "-c", *program]
+    return subprocess.check_output(command, env=environ, text=True)
+
+
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 def test_an_ipv6_only_pod_needs_no_extra_settings(tmp_path):
-    command = ["unshare", "--net", "sh", "-c", ONLY_IPV6, "sh", sys.executable]
-    found = subprocess.run(
-        [*command, "-c", NODE],
-        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
+    printed = run_in_network(ONLY_IPV6, tmp_path, NODE)
 
-    assert "[fd00:1::5]:7946\n" == found.stdout
+    assert "[fd00:1::5]:7946\n" == printed
 
 
 TWO_NETWORKS = """
@@ -81,16 +82,9 @@ print(node.me.address)
     ],
 )
 def test_a_host_advertises_its_address_towards_the_seeds(tmp_path, answer, expected):
-    command = ["unshare", "--net", "sh", "-c", TWO_NETWORKS, "sh", sys.executable]
-    found = subprocess.run(
-        [*command, "-c", NAMED_SEEDS, *answer.split()],
-        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
+    printed = run_in_network(TWO_NETWORKS, tmp_path, NAMED_SEEDS, *answer.split())
 
-    assert f"{expected}:7946\n" == found.stdout
+    assert f"{expected}:7946\n" == printed
 
 
 SLOW_SIBLING = """
@@ -109,16 +103,9 @@ if not sys.argv[1:]:
 
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 def test_a_worker_with_a_slow_lookup_advertises_the_address_of_its_sibling(tmp_path):
-    command = ["unshare", "--net", "sh", "-c", TWO_NETWORKS, "sh", sys.executable]
-    found = subprocess.run(
-        [*command, "-c", SLOW_SIBLING],
-        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
+    printed = run_in_network(TWO_NETWORKS, tmp_path, SLOW_SIBLING)
 
-    assert ["100.64.0.5", "100.64.0.5"] == found.stdout.split()
+    assert ["100.64.0.5", "100.64.0.5"] == printed.split()
 
 
 TEMPORARY_ADDRESS = """
@@ -134,13 +121,6 @@ ip -6 addr show temporary | grep -q inet6 && exec "$@"
 
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 def test_a_host_advertises_its_lasting_ipv6_address(tmp_path):
-    command = ["unshare", "--net", "sh", "-c", TEMPORARY_ADDRESS, "sh", sys.executable]
-    found = subprocess.run(
-        [*command, "-c", NODE],
-        env={"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
+    printed = run_in_network(TEMPORARY_ADDRESS, tmp_path, NODE)
 
-    assert "[2001:db8:1::5]:7946\n" == found.stdout
+    assert "[2001:db8:1::5]:7946\n" == printed
