@@ -26,6 +26,7 @@ from meshcache import logs
 from meshcache.lifecycle.local import LocalRunner
 from meshcache.lifecycle.testruns import STANDALONE
 from meshcache.logs import flush_logs
+from meshcache.store import reserves
 from meshcache.threads import STACK_NAME
 from tests.selection import has_only_slow_tests, mark_release_tests
 
@@ -136,6 +137,15 @@ def _no_thread_is_left() -> Iterator[None]:
 def _forget_warnings() -> None:
     """Let each test see the warnings that a process logs only once."""
     logs._warned.clear()
+
+
+@pytest.fixture(autouse=True)
+def _forget_reservations() -> Iterator[None]:
+    """Keep a test's reservations, which belong to the process, out of later stores."""
+    before = reserves._declared.copy()
+    yield
+    reserves._declared.clear()
+    reserves._declared.update(before)
 
 
 class _FlushedCapture(pytest.LogCaptureFixture):

@@ -135,7 +135,7 @@ def test_no_page_prints_a_secret_or_a_password():
 
 def test_the_variables_that_are_shown_are_settings():
     text = "\n".join(path.read_text() for path in DOCUMENTS)
-    shown = {name.lower() for name in re.findall(r"MESHCACHE_(\w+)", text)}
+    shown = {name.lower() for name in re.findall(r"\bMESHCACHE_(\w+)", text)}
     others = {"disable", "isolate_tests", "native", "preset"}
 
     assert others == shown - Config.__dataclass_fields__.keys()

@@ -24,6 +24,8 @@ _STATE, _PARENT, _FLAGS, _STARTED = 0, 1, 6, 19
 """Fields of /proc/PID/stat, counted from the one after the process's name."""
 _FORKED_WITHOUT_EXEC: Final = 0x40
 _PID_BITS: Final = 22
+_HEARTBEAT_ALLOWANCE: Final = 60
+"""Seconds after its last heartbeat for which a store may still be in use."""
 
 
 class LingeringStore(NamedTuple):
@@ -59,6 +61,18 @@ def _read_headers(path: Path) -> Iterator[memoryview[int]]:
             is_whole = is_this_boot(words[SharedHeader.BOOT]) or has_seal(folder)
             if words.nbytes == PAGE and is_whole:
                 yield words
+
+
+def read_kept_rank(folder: Path, now: float) -> int:
+    """Return the rank of any user's store; 0 unless that is in use or lingers."""
+    with suppress(OSError, TypeError, IndexError):
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # It may be anything.
+        with os.fdopen(os.open(folder / "shared", flags), "rb", buffering=0) as file:
+            words = memoryview(file.read(PAGE)).cast("Q")
+        is_kept = find_expiry(words, now) + _HEARTBEAT_ALLOWANCE > now
+        if is_kept and is_this_boot(words[SharedHeader.BOOT]):
+            return max(words[SharedHeader.RANK], 1)
+    return 0
 
 
 def find_expiry(words: memoryview[int], now: float) -> float:

@@ -1,24 +1,37 @@
-"""Detection of unrelated projects that share the default cluster by accident.
+"""Keep two applications from using one cache of a cluster that nobody has named.
 
-Each project leaves a small marker file beside the host's store. The markers are
-removed with the store, so they last as long as the project's data can.
+No rule can tell a second application from a second folder of the first. Giving each a
+cluster of its own would lose invalidations in silence whenever the rule is wrong. So
+the first *project* registers each cache that it uses, and another one is refused.
+
+A registration is a small file beside the store, and lasts as long as the entries. One
+that only a developer's terminal has used lapses once all processes have left the store.
+The next project then empties that cache, and takes it over.
 """
 
 from __future__ import annotations
 
-import logging
 import os
+import re
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from enum import IntEnum
+from functools import lru_cache
+from inspect import unwrap
 from pathlib import Path
-from typing import Final
+from types import ModuleType
+from typing import Final, NamedTuple
+from urllib.parse import unquote, urlsplit
 
 from xxhash import xxh3_64_hexdigest
 
-from meshcache.logs import Logger
+from meshcache.config import Config
+from meshcache.errors import ConfigError
+from meshcache.host.stores import StoreHandle, is_unused
 
-MAX_PROJECTS: Final = 16
-"""Marker files for one store."""
+MAX_REGISTRATIONS: Final = 256
+"""For one store. An application may have a cache for each tenant."""
 
 _ROOT_FILES: Final = (
     "pyproject.toml",
@@ -27,60 +40,229 @@ _ROOT_FILES: Final = (
     "requirements.txt",
     ".git",
 )
+_INSTALLED: Final = re.compile(r".*/(site|dist)-packages/[^/]+")
+_RELEASE: Final = re.compile(
+    r"(?<=/releases/)\d[^/]*|\d{4}-\d\d-\d\d[\d_T-]*|\d+(\.\d+)+"
+    r"|(?<![a-z0-9])(?=[a-f]*\d)[0-9a-f]{7,}(?![a-z0-9])"
+)
+"""What differs between the folders of two releases: a number, date, version or hash."""
 
-_log = Logger("meshcache.store")
-_warned_stores: set[Path] = set()
-"""The stores that this process has reported as another project's."""
+_registered: Final[set[tuple[int, Origin]]] = set()
 
 
-def find_project() -> Path | None:
-    """Return the root folder of the running application.
+class Origin(NamedTuple):
+    """A cache's name, and the file of the application that has asked for it.
 
-    The search starts at the script, or in the working directory if an installed tool
-    such as gunicorn runs the application. meshcache's own commands have no project.
+    Attributes:
+        is_by_folder: its keys include the project's folder, as a memoized function's
+            do, so only a project in the same folder can conflict.
     """
-    script = Path(getattr(sys.modules.get("__main__"), "__file__", None) or "<prompt>")
-    if script.name == "meshcache" or script.parent == Path(__file__).parents[1]:
+
+    name: str
+    file: str
+    is_by_folder: bool = False
+
+
+class _Term(IntEnum):
+    LAPSED = 0
+    TERMINAL = 1
+    LASTING = 2
+
+
+class _Project(NamedTuple):
+    folder: str
+    database: str
+
+    def __str__(self) -> str:
+        database = self.database and f" with the database {self.database!r}"
+        return f"the application in {self.folder!r}{database}"
+
+    def includes(self, other: _Project) -> bool:
+        """Return whether this process, of this project, also belongs to *other*."""
+        if self.database and other.database and self.database != other.database:
+            return False
+        return self.folder == other.folder or any(
+            other.folder == _find_folder(os.path.dirname(file))  # noqa: PTH120
+            for module in [*sys.modules.values()]
+            if (file := _get_file(module))
+        )
+
+
+def find_origin(name: str) -> Origin | None:
+    """Return the origin of a cache that is being created; None at a prompt.
+
+    That is the nearest caller in a project's own code, or at the top level of an
+    installed module. Frameworks and servers only pass the call on.
+    """
+    frame = sys._getframe()  # noqa: SLF001
+    while (caller := frame.f_back) is not None:
+        frame, module = caller, str(caller.f_globals.get("__name__"))
+        file, package = frame.f_globals.get("__file__"), module.partition(".")[0]
+        if package == "meshcache" or package in sys.stdlib_module_names:
+            continue
+        if type(file) is not str or file.startswith("<"):
+            is_notebook = module == "__main__" and "ipykernel" in sys.modules
+            return (
+                Origin(name, str(Path("notebook").absolute())) if is_notebook else None
+            )
+        if not (_INSTALLED.match(file) or Path(file).parent.name == "bin"):
+            return Origin(name, os.path.abspath(file))  # noqa: PTH100
+        if frame.f_code.co_name == "<module>" and module != "__main__":
+            return Origin(name, file)
+    return Origin(name, "") if "django.conf" in sys.modules else None
+
+
+def find_module_origin(
+    name: str, function: Callable[..., object], *, is_by_folder: bool = False
+) -> Origin | None:
+    """Return the origin of a function's cache; None if its module has no file."""
+    file = getattr(unwrap(function), "__globals__", {}).get("__file__")
+    if type(file) is not str or file.startswith("<"):
         return None
-    is_tool = (
-        script.parent.name in {"bin", "Scripts"}
-        or not {"site-packages", "dist-packages"}.isdisjoint(script.parts)
-        or script.is_relative_to(Path(logging.__file__).parents[1])
-    )
-    start = Path.cwd() if is_tool else script.resolve().parent
+    return Origin(name, os.path.abspath(file), is_by_folder)  # noqa: PTH100
+
+
+def register_cache(
+    origin: Origin, config: Config, handle: StoreHandle, empty: Callable[[], object]
+) -> None:
+    """Record that this project uses a cache. *empty* is called before a takeover.
+
+    Raises:
+        ConfigError: no cluster is named, and the cache is another application's, or
+            this application has it in a named cluster.
+    """
+    folder, store_id = handle.path, handle.store.shared.host
+    if folder is None or (store_id, origin) in _registered:
+        return
+    if (project := _find_project(origin)) is not None:
+        name = f"{origin.name}\0{project.folder if origin.is_by_folder else ''}"
+        path = folder / f"project-{store_id:x}-{xxh3_64_hexdigest(os.fsencode(name))}"
+        with suppress(OSError):  # A full disk must not stop a node.
+            if not config.is_named and config.secret is None:
+                _check_named_clusters(path, project)
+            holder = _register(path, project, config, empty)
+            if holder is not None:
+                raise ConfigError(
+                    f"the cache {origin.name!r} has the values of {holder}, and this "
+                    f"is {project}. Give each application a name, as with "
+                    "MESHCACHE_CLUSTER=shop. If both are one application, set "
+                    "MESHCACHE_CLUSTER=default."
+                )
+    if len(_registered) >= MAX_REGISTRATIONS:
+        _registered.clear()
+    _registered.add((store_id, origin))
+
+
+def lapse_terminals(handle: StoreHandle) -> None:
+    """Update the registrations of a store that no other process is using."""
+    assert handle.path is not None
+    with suppress(OSError):
+        for path in handle.path.glob("project-*"):
+            if not path.name.startswith(f"project-{handle.store.shared.host:x}-"):
+                path.unlink()  # Its store was emptied.
+            elif (held := _read(path)) and held[1] is _Term.TERMINAL:
+                _write(path, held[0], _Term.LAPSED, os.replace)
+
+
+def _register(
+    path: Path, project: _Project, config: Config, empty: Callable[[], object]
+) -> _Project | None:
+    """Register *project* at *path*; return the other project that is in its way."""
+    term = _Term.TERMINAL if _is_at_terminal() else _Term.LASTING
+    if not path.exists():
+        if len([*path.parent.glob("project-*")]) >= MAX_REGISTRATIONS:
+            return None
+        with suppress(FileExistsError):
+            _write(path, project, term, os.link)
+    holder, held_term = _read(path) or (project, _Term.LAPSED)
+    if config.is_named or project.includes(holder):
+        if term > held_term:
+            _write(path, holder, term, os.replace)
+    elif held_term is _Term.LAPSED and not config.seeds:
+        empty()  # First, because a sibling may use the cache as soon as it is ours.
+        _write(path, project, term, os.replace)
+    else:
+        return holder
+    return None
+
+
+def _check_named_clusters(path: Path, project: _Project) -> None:
+    """Refuse a job that lacks the name under which its application has this cache."""
+    digest = path.name.rpartition("-")[2]
+    for other in path.parents[1].glob(f"*/project-*-{digest}"):
+        held = None if other.parent == path.parent else _read(other)
+        if held is None or not project.includes(held[0]):
+            continue
+        if held[1] is _Term.LASTING or not is_unused(other.parent):
+            cluster = unquote(other.parent.stem).partition("@")[0]
+            raise ConfigError(
+                f"{held[0]} uses the cluster {cluster!r} on this machine, but this "
+                "process names none, so its writes and invalidations would be lost. "
+                "Give it the application's MESHCACHE_* variables, or "
+                "MESHCACHE_CLUSTER=default to keep it apart."
+            )
+
+
+def _read(path: Path) -> tuple[_Project, _Term] | None:
+    with suppress(OSError, ValueError):
+        folder, database, term = os.fsdecode(path.read_bytes()).split("\0")
+        return _Project(folder, database), _Term(int(term))
+    return None
+
+
+def _write(
+    path: Path, project: _Project, term: _Term, publish: Callable[[Path, Path], None]
+) -> None:
+    draft = path.with_name(f"draft-{os.urandom(8).hex()}")
+    try:
+        draft.touch(0o600)
+        draft.write_bytes(os.fsencode("\0".join([*project, str(term.value)])))
+        publish(draft, path)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def _is_at_terminal() -> bool:
+    is_in_editor = "PYCHARM_HOSTED" in os.environ or "ipykernel" in sys.modules
+    return is_in_editor or os.isatty(1) or os.isatty(2)
+
+
+def _find_project(origin: Origin) -> _Project | None:
+    """Return the project of a cache. Under Django, that is where the settings are."""
+    file, database = origin.file, ""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is not None and settings.configured:
+        database = settings.DATABASES.get("default", {}).get("NAME") or ""
+        if not origin.is_by_folder:
+            module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
+            file = _get_file(module) or file
+    with suppress(ValueError):
+        database = database or urlsplit(os.environ.get("DATABASE_URL", "")).path
+    file = sys.executable if hasattr(sys, "frozen") else file
+    folder = file and _find_folder(os.path.dirname(file))  # noqa: PTH120
+    return _Project(folder, Path(database).name) if folder else None
+
+
+def _get_file(module: object) -> str | None:
+    """Return a module's file, without making a lazy module load."""
+    if issubclass(type(module), ModuleType):
+        file = ModuleType.__getattribute__(module, "__dict__").get("__file__")
+        return file if type(file) is str else None
+    return None
+
+
+@lru_cache(maxsize=4096)
+def _find_folder(directory: str) -> str:
+    """Return the root of the project that has *directory*, the same in each release."""
+    root = start = Path(os.path.realpath(directory))
+    if installed := _INSTALLED.match(str(start)):
+        return _RELEASE.sub("*", installed[0])
+    while os.path.exists(root / "__init__.py") and root != root.parent:  # noqa: PTH110
+        root = root.parent
     for folder in (start, *start.parents):
         if str(folder) == os.environ.get("HOME"):
             break  # A repository of dotfiles does not make all projects one.
-        if any((folder / name).exists() for name in _ROOT_FILES):
-            return folder
-    while (start / "__init__.py").is_file() and start != start.parent:
-        start = start.parent
-    return start
-
-
-def register_project(store_folder: Path, store_id: int) -> None:
-    """Record that this project uses a store, and warn once if another one does."""
-    with suppress(OSError):  # The check is advice, and must not stop a node.
-        project = find_project()
-        if project is None:
-            return
-        prefix = f"project-{store_id:x}-"
-        for marker in store_folder.glob("project-*"):
-            if not marker.name.startswith(prefix):  # Its store was emptied.
-                marker.unlink(missing_ok=True)
-        own = store_folder / (prefix + xxh3_64_hexdigest(bytes(project)))
-        if len(list(store_folder.glob(f"{prefix}*"))) < MAX_PROJECTS:
-            fd = os.open(own, os.O_WRONLY | os.O_CREAT, 0o600)
-            with os.fdopen(fd, "wb") as file:
-                file.write(bytes(project))
-        others = sorted(set(store_folder.glob(f"{prefix}*")) - {own})
-        if others and store_folder not in _warned_stores:
-            _warned_stores.add(store_folder)
-            _log.warning(
-                "the project in %r shares the cluster 'default' with the project in "
-                "%r, so caches of the same name return each other's values. Give each "
-                "project its own cluster name: set MESHCACHE_CLUSTER, or call "
-                "meshcache.start(cluster=...). To share on purpose, use one name.",
-                str(project),
-                os.fsdecode(others[0].read_bytes()),
-            )
+        if any(os.path.exists(folder / name) for name in _ROOT_FILES):  # noqa: PTH110 - it never raises
+            root = folder
+            break
+    return _RELEASE.sub("*", str(root))

@@ -19,8 +19,11 @@ from cachelib import BaseCache
 from meshcache.cache import Cache, Options
 from meshcache.integrations.backends import (
     create_cache,
+    create_session_cache,
+    raise_write_errors,
     store,
     store_many,
+    suppress_large_values,
     suppress_write_errors,
 )
 from meshcache.integrations.flask_settings import (
@@ -32,6 +35,8 @@ from meshcache.integrations.framework_settings import log_unread
 from meshcache.integrations.keys import shorten_key
 from meshcache.integrations.redis_settings import drop_redis_options
 from meshcache.operations.ttl import MAX_TTL
+from meshcache.store.reserves import reserve_automatically
+from meshcache.wire.messages import Edit
 
 __all__ = ["MeshCache"]
 
@@ -47,6 +52,9 @@ class MeshCache(BaseCache):
     """A cachelib backend on this process's default node. Thread-safe.
 
     As in cachelib, a failed write is reported by the return value. It is also logged.
+    A failed `add` raises, and so does a failed write of Flask-Session, whose keys begin
+    with "session:". Those reserve memory, as does any cache named "sessions".
+
     Unlike on Redis, a timeout below -1 stores nothing, and `clear` leaves longer
     prefixes alone. A leftover Redis URL or database number still keeps caches apart, so
     it must be spelled alike in every process.
@@ -93,11 +101,16 @@ class MeshCache(BaseCache):
             name = f"{name}@{server}"
         chosen = drop_redis_options(chosen, "CACHE_OPTIONS" if config else "MeshCache")
         self._open = lru_cache(_MAX_OPEN_PREFIXES)(partial(_open_cache, name, chosen))
+        self._open_sessions = lru_cache(_MAX_OPEN_PREFIXES)(
+            partial(_open_sessions, name, chosen)
+        )
+        self._has_only_sessions = name == "sessions"
         # Invalid options are reported, and memory is reserved, at startup.
         if callable(self.key_prefix):
             create_cache(name, chosen | {"reserve": None})
         else:
-            self._open(self.key_prefix)
+            opener = self._open_sessions if self._has_only_sessions else self._open
+            opener(self.key_prefix)
 
     @property
     def _cache(self) -> Cache:
@@ -111,8 +124,11 @@ class MeshCache(BaseCache):
 
     def _locate(self, key: object) -> tuple[Cache, str]:
         """Return the cache and the stored key. As on Redis, 7 and "7" are one key."""
-        cache = self._cache
-        return cache, shorten_key(cache, f"{key}")
+        text, prefix = f"{key}", self.key_prefix
+        is_session = self._has_only_sessions or text.startswith("session:")
+        opener = self._open_sessions if is_session else self._open
+        cache = opener(prefix() if callable(prefix) else prefix)
+        return cache, shorten_key(cache, text)
 
     def get(self, key: str) -> Any:
         """Return the value under *key*, else None."""
@@ -132,7 +148,11 @@ class MeshCache(BaseCache):
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         """Store *value* under *key*; return whether it was stored."""
-        return store(*self._locate(key), value, self._ttl(timeout))
+        cache, key = self._locate(key)
+        if cache.region.make_change is Edit:
+            with raise_write_errors:
+                return cache.set(key, value, self._ttl(timeout))
+        return store(cache, key, value, self._ttl(timeout))
 
     def set_many(
         self, mapping: dict[str, Any], timeout: int | timedelta | None = None
@@ -146,14 +166,15 @@ class MeshCache(BaseCache):
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         """Store *value* unless *key* exists; return whether it was stored."""
         cache, key = self._locate(key)
-        with suppress_write_errors:
+        with suppress_large_values:
             return cache.add(key, value, self._ttl(timeout))
         return False
 
     def delete(self, key: str) -> bool:
         """Delete *key*; return whether it existed."""
         cache, key = self._locate(key)
-        with suppress_write_errors:
+        is_session = cache.region.make_change is Edit
+        with raise_write_errors if is_session else suppress_write_errors:
             return cache.delete(key)
         return False
 
@@ -191,12 +212,22 @@ class MeshCache(BaseCache):
 
 
 def _open_cache(name: str, options: dict[str, Any], prefix: str | None) -> Cache:
+    return create_cache(_add_prefix(name, prefix), options)
+
+
+def _open_sessions(name: str, options: dict[str, Any], prefix: str | None) -> Cache:
+    cache = create_session_cache(_add_prefix(name, prefix), options)
+    reserve_automatically(cache.name)
+    return cache
+
+
+def _add_prefix(name: str, prefix: str | None) -> str:
     if prefix is None:
-        return create_cache(name, options)
+        return name
     text = quote(f"{prefix}", safe=":/")  # Names cannot have every character.
     if len(text) > _MAX_PREFIX_LENGTH:
         text = sha256(text.encode()).hexdigest()
-    return create_cache(f"{name}#{text}", options)
+    return f"{name}#{text}"
 
 
 def _to_seconds(timeout: float | str | timedelta) -> int:

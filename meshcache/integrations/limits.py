@@ -32,6 +32,7 @@ from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.reserves import reserve_automatically
 from meshcache.wire.messages import Status, Verb
 
 __all__ = ["AsyncMeshStorage", "MeshStorage"]
@@ -148,6 +149,7 @@ class _Common:
             reserve=reserve,
             outage_timeout=outage_timeout,
         )
+        reserve_automatically(name)
         if others:
             _log.warning(
                 "The rate limit storage ignores the options %s; remove them.",

@@ -7,14 +7,22 @@ Use `Litestar(stores={"response_cache": MeshCache()})` for one store, or
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from typing import Any, final
 
 from litestar.stores.base import NamespacedStore
 
 from meshcache.cache import Cache
 from meshcache.codec.keys import LONG_HEADER_BYTES, encode_key
-from meshcache.integrations.backends import astore, suppress_write_errors
+from meshcache.integrations.backends import (
+    astore,
+    create_session_cache,
+    raise_write_errors,
+    suppress_write_errors,
+)
 from meshcache.integrations.keys import shorten_key
+from meshcache.store.accounts import SESSIONS
+from meshcache.store.reserves import reserve_automatically
 
 __all__ = ["MeshCache"]
 
@@ -23,15 +31,28 @@ __all__ = ["MeshCache"]
 class MeshCache(NamespacedStore):
     """A Litestar store on this process's default node. It works on any event loop.
 
+    A store whose name or outermost namespace is "sessions" or "rate_limit", as
+    Litestar's own are, reserves memory. A failed write of a session raises.
+
     Args:
         name: the cache name. Stores with the same name share their data.
         namespace: the nested namespaces within the cache, outermost first.
     """
 
-    __slots__ = ("_cache", "_path", "_tags")
+    __slots__ = ("_cache", "_has_sessions", "_path", "_tags")
 
     def __init__(self, name: str = "litestar", namespace: tuple[str, ...] = ()) -> None:
-        self._cache = Cache(name, codec="bytes", jitter=0.0, ttl=None)
+        roles = {name, *namespace[:1]}
+        self._has_sessions = "sessions" in roles
+        options: dict[str, Any] = {"codec": "bytes", "ttl": None}
+        if self._has_sessions:
+            self._cache = create_session_cache(name, options)
+        else:
+            self._cache = Cache(name, **options)
+        if name == "litestar":  # Its namespaces are opened only by their first request.
+            reserve_automatically(SESSIONS)
+        elif roles & {"sessions", "rate_limit"}:
+            reserve_automatically(name)
         self._path = namespace
         # Each value is tagged with every enclosing namespace.
         self._tags = [repr(namespace[:depth]) for depth in range(len(namespace) + 1)]
@@ -50,7 +71,8 @@ class MeshCache(NamespacedStore):
         """Store *value* under *key*. Without *expires_in*, it never expires."""
         data = value.encode() if isinstance(value, str) else value
         ttl = expires_in or None
-        await astore(self._cache, self._key(key), data, ttl, tags=self._tags)
+        write = self._cache.aset if self._has_sessions else partial(astore, self._cache)
+        await write(self._key(key), data, ttl, tags=self._tags)
 
     async def get(
         self, key: str, renew_for: int | timedelta | None = None
@@ -77,7 +99,7 @@ class MeshCache(NamespacedStore):
 
     async def delete(self, key: str) -> None:
         """Delete *key*."""
-        with suppress_write_errors:
+        with raise_write_errors if self._has_sessions else suppress_write_errors:
             await self._cache.adelete(self._key(key))
 
     async def delete_all(self) -> None:

@@ -16,7 +16,12 @@ from functools import cache, partial, wraps
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from meshcache.config.floors import check_floors
+from sqlalchemy import Connection, Engine, Table, event, inspect, util
+from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm.session import _sessions
+from sqlalchemy.sql.util import find_tables
+
 from meshcache.errors import ConfigError
 from meshcache.integrations.changes import (
     ArgumentsOf,
@@ -40,13 +45,6 @@ from meshcache.operations.commits import (
     track_writer,
 )
 from meshcache.runtime.loading.chain import get_load, skip_store, skip_store_if
-
-with check_floors("sqlalchemy"):
-    from sqlalchemy import Connection, Engine, Table, event, inspect, util
-    from sqlalchemy.exc import MissingGreenlet
-    from sqlalchemy.orm import Mapper, Session
-    from sqlalchemy.orm.session import _sessions
-    from sqlalchemy.sql.util import find_tables
 
 __all__ = ["depends_on"]
 

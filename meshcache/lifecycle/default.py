@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import fields
 from pathlib import Path
-from typing import Any, Final, Unpack, final
+from typing import Any, Final, Unpack, cast, final
 
 from meshcache.config import Config, Keywords
 from meshcache.config.config import disabled, preset_values
-from meshcache.config.environment import PREFIX, read_variable
+from meshcache.config.environment import PREFIX, read_variable, warn_about_dotenv
+from meshcache.config.inheritance import VARIABLE, export_settings, inherit_settings
 from meshcache.config.setting import Setting
 from meshcache.config.timers import (
     LONE_START_DELAY,
@@ -65,7 +66,7 @@ class _Default:
         self.make: type[Lifecycle] = Lifecycle
         self.node: Lifecycle | None = None
         self.provisional: Lifecycle | None = None
-        self.was_created = self.has_caches = False
+        self.was_created = self.has_caches = self.has_exported = False
         self.is_overridden = False
         self.overrides: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
@@ -83,7 +84,12 @@ class _Default:
         testruns.notice_run(stop)
         self.overrides = testruns.find_overrides()
         self.was_created = True
-        return self.make(**(settings | self.overrides))
+        chosen = settings or cast("Keywords", inherit_settings(os.environ))
+        created = self.make(**(chosen | self.overrides))
+        if settings:
+            self.has_exported = True
+            export_settings(os.environ, settings | self.overrides, created.config)
+        return created
 
     def ensure(self, settings: Keywords) -> Lifecycle:
         with self.lock:
@@ -95,6 +101,10 @@ class _Default:
                 elif early is not None:
                     early.stop()
                 watcher.is_guessing = False
+                if not (self.overrides or disabled(os.environ)):
+                    warn_about_dotenv(
+                        os.environ, settings or inherit_settings(os.environ)
+                    )
                 self.node = created
                 for loader in self.loaders.values():
                     created.register(loader)
@@ -110,6 +120,7 @@ def _is_same(first: Config, second: Config) -> bool:
     """Compare settings. A limit that is set differs from the same one by default."""
     return (
         first == second
+        and first.is_named == second.is_named
         and type(first.max_bytes) is type(second.max_bytes)
         and type(first.load_timeout) is type(second.load_timeout)
     )
@@ -265,6 +276,9 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
         found, stands_in = _default.node or _default.provisional, _default.is_overridden
         if not stands_in:
             _default.node = _default.provisional = None
+            if _default.has_exported:
+                _default.has_exported = False
+                os.environ.pop(VARIABLE, None)
     if found is not None and stands_in:
         found.renew(timeout)
     elif found is not None:

@@ -15,6 +15,33 @@ expiries_at(const entries *self, uint64_t row)
     return (uint32_t *)(self->words + WORD_EXPIRIES) + (row < self->account_rows ? row : ACCOUNT_OTHER);
 }
 
+#define SESSIONS "(sessions)"
+#define STARTS_WITH(text, length, start) \
+    ((length) >= sizeof start - 1 && memcmp(text, start, sizeof start - 1) == 0)
+
+static int
+is_reserved(const entries *self, uint64_t cache)
+{
+    int is_found = 0;
+    for (size_t each = 0; each < RESERVATIONS; each++)
+        is_found |= self->shared[SHARED_RESERVATIONS + 3 * each] == cache;
+    return is_found;
+}
+
+/* Whether a key matches `_SESSION_KEY` in store/accounts.py. */
+static int
+is_session_key(const uint8_t *key, size_t length)
+{
+    static const char mark[] = "django.contrib.sessions.cache";
+    const uint8_t *end = key + length;
+    for (const uint8_t *at = key; (at = memchr(at, 'd', (size_t)(end - at))) != NULL; at++)
+        if (STARTS_WITH(at, (size_t)(end - at), mark) &&
+            !STARTS_WITH(at + sizeof mark - 1, (size_t)(end - at) - (sizeof mark - 1), "d_db"))
+            return 1;
+    return STARTS_WITH(key, length, "litestar\0(\tssessions") ||
+           STARTS_WITH(key, length, "litestar\0(\vsrate_limit");
+}
+
 /* The account row of a key's cache, which is opened if needed. */
 static uint64_t
 open_account(entries *self, const uint8_t *key, size_t length)
@@ -26,6 +53,12 @@ open_account(entries *self, const uint8_t *key, size_t length)
         return ACCOUNT_INTERNAL;
     if (size == sizeof PINNED_CACHE - 1 && memcmp(name, PINNED_CACHE, size) == 0)
         return ACCOUNT_PINNED;
+    int is_session = is_session_key(key, length) &&
+                     is_reserved(self, xxh3((const uint8_t *)SESSIONS, sizeof SESSIONS - 1) | 1);
+    if (is_session) {
+        name = (const uint8_t *)SESSIONS;
+        size = sizeof SESSIONS - 1;
+    }
     uint64_t hashed = xxh3(name, size) | 1;
     uint32_t rows = (uint32_t)(self->account_rows - ACCOUNT_FIRST);
     uint64_t vacant = 0;
@@ -51,9 +84,7 @@ open_account(entries *self, const uint8_t *key, size_t length)
     }
     const uint8_t *bar = memchr(name, '|', size);
     uint64_t cache = bar ? xxh3(name, (size_t)(bar - name)) | 1 : hashed;
-    int is_reserving = 0;
-    for (size_t each = 0; each < RESERVATIONS; each++)
-        is_reserving |= self->shared[SHARED_RESERVATIONS + 3 * each] == cache;
+    int is_reserving = is_reserved(self, cache);
     uint64_t row = vacant || !is_reserving ? vacant : smallest;
     if (!row)
         return ACCOUNT_OTHER;
@@ -68,7 +99,7 @@ open_account(entries *self, const uint8_t *key, size_t length)
     account[ACCOUNT_CACHE] = cache;
     if (is_reserving) {
         account[ACCOUNT_KEPT] = HAS_RESERVATION | KEEPS_ALL;
-        if (!vacant || other[ACCOUNT_ENTRIES])
+        if (is_session || !vacant || other[ACCOUNT_ENTRIES])
             self->words[WORD_RECOUNT_AT] = 0;
     }
     store(account + ACCOUNT_HASH, hashed);

@@ -62,8 +62,7 @@ scan_recount(entries *self, double now)
         uint32_t offset = self->index[slot].offset;
         uint64_t meta = offset && offset < self->end ? meta_at(self, offset) : RETIRED;
         uint64_t row = account_of(meta);
-        if (meta & RETIRED || !(row == ACCOUNT_PINNED || has_reservation(self, meta) ||
-                                (is_sorting && row == ACCOUNT_OTHER)))
+        if (meta & RETIRED || !(row == ACCOUNT_PINNED || has_reservation(self, meta) || is_sorting))
             continue;
         if (!is_live_at(self, offset, now)) {
             count_if_expired(self, offset, now);

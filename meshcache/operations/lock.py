@@ -57,7 +57,7 @@ def make_lock_region(cache: Region, timeout: float | None = None) -> Region:
 
     A *timeout* replaces the cache's `outage_timeout`.
     """
-    return Region(
+    region = Region(
         LOCK_CACHE,
         codec=codec("msgpack"),
         ttl=None,
@@ -67,6 +67,8 @@ def make_lock_region(cache: Region, timeout: float | None = None) -> Region:
         node_source=lambda: cache.node,
         outage_timeout=cache.outage_timeout if timeout is None else timeout,
     )
+    region.origin = cache.origin
+    return region
 
 
 @final

@@ -361,7 +361,7 @@ class WritePipeline:
                 )
             if result is BLOCKED and store.closed:
                 report_stopped(region, verb.name.lower())
-            elif result is CUT_OFF or (result is BLOCKED and store.keeps_entries):
+            elif result is CUT_OFF or (result is BLOCKED and store.must_keep_entries()):
                 result = result if region.lenient else NOT_OURS
             if result is NOT_OURS:
                 left.append(index)

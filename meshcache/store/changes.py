@@ -117,7 +117,7 @@ def apply_write(  # noqa: C901 - one loop, on the path of every write
                 item.key, hashed, value, expires, *clock, expected, deadline
             )
         except LockUnavailable:
-            if store.keeps_entries or (not blind and verb is not Verb.DELETE):
+            if store.must_keep_entries() or (not blind and verb is not Verb.DELETE):
                 raise
             # The new value cannot be stored, but the old one must not be served.
             store.invalidate_partitions((partition_of(hashed),), clock.wall_ns)

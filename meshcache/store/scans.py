@@ -12,7 +12,7 @@ from typing import Final
 
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.store.accounts import OTHER, PINNED, UNASSIGNED, Worth
+from meshcache.store.accounts import PINNED, UNASSIGNED, Worth
 from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, UNIT, WAYS, Ring, Words
 from meshcache.store.record import (
@@ -120,7 +120,7 @@ def recount(entries: Entries, now: float) -> None:
             meta = metas[offset] if offset < entries.end else RETIRED
             row = account_of(meta)
             is_kept = row == PINNED or accounts.has_reservation(meta)
-            if meta & RETIRED or not (is_kept or (is_sorting and row == OTHER)):
+            if meta & RETIRED or not (is_kept or is_sorting):
                 continue
             if not entries.is_live_at(offset, now):
                 entries.count_if_expired(offset, now)

@@ -12,11 +12,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import meshcache
+from meshcache.clock import monotonic, time_ns
 from meshcache.hashing import key_hash
 from meshcache.host.stores import open_private_store, open_store
+from meshcache.store import reserves
 from meshcache.store.access import PAUSED_HOLDER_TIMEOUT, LockUnavailable
+from meshcache.store.changes import Clock, apply_write
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.segment import Code
+from meshcache.wire.messages import Change, Verb
 from tests.host.test_stores import SIZE, another, done, opened, read, write
 
 KEY = b"c\0k"
@@ -64,6 +68,29 @@ def test_writer_gives_up_on_a_paused_lock_holder(tmp_path):
             write(place, KEY, b"new")
         process.send_signal(signal.SIGCONT)
         place.leave()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_paused_lock_holder_costs_a_store_with_sessions_no_entry(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(reserves, "_declared", {})
+    path, item = tmp_path / "user" / "cluster", Change(KEY, b"new", 60_000)
+    place = opened(open_store(path, SIZE))
+    reserves.reserve_automatically("sessions")
+    reserves.renew_reservations(place.store, monotonic())
+    write(place, KEY, b"old")
+    with another(path, HOLDS) as process:
+        process.send_signal(signal.SIGSTOP)
+        clock = Clock(monotonic(), time_ns())
+
+        with pytest.raises(LockUnavailable):
+            done(apply_write(place.store, Verb.SET, item, key_hash(KEY), clock))
+        process.send_signal(signal.SIGCONT)
+
+    assert b"old" == read(place, KEY)
+    place.leave()
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Projects on one host are warned about each other, and test runs are isolated."""
+"""Two applications never share a cache by accident, and tests stay apart from both."""
 
 from __future__ import annotations
 
@@ -8,37 +8,120 @@ import sys
 
 import pytest
 
-from meshcache.host.projects import register_project
+import meshcache
+from meshcache import ConfigError
+from meshcache.host import projects
+
+CODE = """
+import meshcache
+cache = meshcache.Cache("users", node=NODE)
+
+@cache.memoize(identity=IDENTITY)
+def load(key):
+    return key
+"""
 
 
 @pytest.fixture
-def warnings_for(tmp_path, monkeypatch, caplog):
-    """Return a function that starts a script in a store and returns its warnings."""
-    for name in "shop", "clinic":
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "pyproject.toml").touch()
-    monkeypatch.chdir(tmp_path / "shop")
+def machine(tmp_path, monkeypatch):
+    """Return a function that runs an application's module on one lingering store."""
+    nodes = []
 
-    def start(script, store_id=1):
-        main = sys.modules["__main__"]
-        monkeypatch.setattr(main, "__file__", str(tmp_path / script), raising=False)
-        caplog.clear()
-        register_project(tmp_path, store_id)
-        return caplog.messages
+    def start(folder, *, at_terminal=False, identity="auto", database="", **settings):
+        monkeypatch.setattr(projects, "_is_at_terminal", lambda: at_terminal)
+        monkeypatch.setattr(projects, "_registered", set())
+        monkeypatch.setenv("DATABASE_URL", database and f"postgres://db/{database}")
+        monkeypatch.delitem(sys.modules, "django.conf", raising=False)
+        (root := tmp_path / folder).mkdir(parents=True, exist_ok=True)
+        (root / "pyproject.toml").touch()
+        nodes.append(meshcache.Node(runtime_dir=tmp_path, linger=600, **settings))
+        names = {"__name__": "app", "__file__": str(root / "app.py")}
+        names |= {"NODE": nodes[-1], "IDENTITY": identity}
+        exec(compile(CODE, names["__file__"], "exec"), names)
+        return names["cache"], names["load"]
 
-    return start
-
-
-def test_only_another_project_causes_a_warning_and_only_once(warnings_for):
-    for script in "shop/app.py", "shop/jobs/night.py", "bin/gunicorn", "a/meshcache":
-        assert [] == warnings_for(script)
-    (warning,) = warnings_for("clinic/app.py")
-    assert all(word in warning for word in ("shop", "clinic", "MESHCACHE_CLUSTER"))
-    assert [] == warnings_for("clinic/app.py")
+    yield start
+    for node in nodes:
+        node.stop()
 
 
-def test_an_emptied_store_has_no_other_project(warnings_for):
-    assert [] == warnings_for("shop/app.py") == warnings_for("clinic/app.py", 2)
+def leave_value(machine, folder, **options):
+    cache, _ = machine(folder, **options)
+    cache.set(7, folder)
+    cache.node.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("shop/releases/20270104093000", "shop/releases/20270105101500"),
+        ("shop/3fa9c1d", "shop/b77e02a"),
+        ("shop-1.4.0", "shop-1.5.0"),
+    ],
+)
+def test_the_folders_of_two_releases_are_one_application(machine, first, second):
+    leave_value(machine, first)
+
+    assert first == machine(second)[0].get(7)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("folder", "options"),
+    [("clinic", {}), ("clinic", {"at_terminal": True}), ("shop", {"database": "copy"})],
+)
+def test_a_second_application_is_refused_and_changes_nothing(machine, folder, options):
+    leave_value(machine, "shop", database="shop")
+    cache, _ = machine(folder, **options)
+
+    for call in cache.get, cache.delete, lambda key: cache.lock(key).acquire():
+        with pytest.raises(ConfigError, match="MESHCACHE_CLUSTER=shop"):
+            call(7)
+
+    assert "shop" == machine("shop")[0].get(7)
+    assert "shop" == machine(folder, cluster="default", **options)[0].get(7)
+
+
+@pytest.mark.slow
+def test_functions_conflict_only_if_they_could_share_results(machine):
+    assert 1 == machine("shop", database="shop")[1](1) == machine("clinic")[1](1)
+    assert 1 == machine("shop", identity="code")[1](1)
+
+    with pytest.raises(ConfigError, match="the database 'staging'"):
+        machine("shop", database="staging")[1](1)
+    with pytest.raises(ConfigError, match="clinic"):
+        machine("clinic", identity="code")[1](1)
+
+
+@pytest.mark.slow
+def test_a_developer_moves_on_once_the_last_project_has_stopped(machine):
+    first, _ = machine("shop", at_terminal=True)
+    first.set(7, "shop")
+    second, _ = machine("clinic", at_terminal=True)
+    with pytest.raises(ConfigError):
+        second.get(7)
+    first.node.stop(), second.node.stop()
+
+    assert machine("clinic", at_terminal=True)[0].get(7) is None
+
+
+@pytest.mark.slow
+def test_a_site_keeps_its_cache_although_a_terminal_used_it_first(machine):
+    leave_value(machine, "shop", at_terminal=True)
+    leave_value(machine, "shop")
+
+    with pytest.raises(ConfigError):
+        machine("clinic", at_terminal=True)[0].get(7)
+
+
+@pytest.mark.slow
+def test_a_job_that_lacks_the_applications_cluster_name_is_refused(machine):
+    leave_value(machine, "shop", cluster="shop")
+
+    with pytest.raises(ConfigError, match="uses the cluster 'shop'"):
+        machine("shop")[0].delete(7)
+    assert machine("clinic")[0].get(7) is None
 
 
 @pytest.fixture
@@ -65,13 +148,18 @@ def run_python(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("settings", "warns"), [("", True), ("cluster='ours'", False)])
-def test_only_the_unnamed_cluster_warns(run_python, tmp_path, settings, warns):
-    code = (
-        f"import meshcache; meshcache.start({settings}); meshcache.Cache('c').set(1, 1)"
-    )
-    assert "" == run_python(tmp_path / "shop", "-c", code)
-    assert warns == ("MESHCACHE_CLUSTER" in run_python(tmp_path / "clinic", "-c", code))
+def test_a_script_that_imports_the_application_may_open_its_cache(run_python, tmp_path):
+    shop, jobs = tmp_path / "shop", tmp_path / "jobs"
+    shop.mkdir(), jobs.mkdir()
+    opening = "import meshcache; cache = meshcache.Cache('users'); "
+    (shop / "models.py").touch()
+    (shop / "app.py").write_text(f"{opening}cache.set(7, 'Ada')")
+    imports = f"import sys; sys.path.append({str(shop)!r}); import models"
+    (jobs / "job.py").write_text(f"{imports}; {opening}print(cache.get(7))")
+    run_python(shop, "app.py")
+
+    assert "Ada\n" == run_python(jobs, "job.py")
+    assert "Ada\n" == run_python(jobs, "-c", f"{opening}print(cache.get(7))")
 
 
 SETTINGS = """

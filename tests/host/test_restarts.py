@@ -366,19 +366,6 @@ def test_a_process_without_the_secret_only_warns(machine, monkeypatch, caplog, o
     assert machine.read(secret="a" * 20, **name) == SESSIONS
 
 
-def test_the_warning_of_another_project_does_not_hide_that_of_a_secret(
-    machine, monkeypatch, tmp_path, caplog
-):
-    for folder in tmp_path / "shop", tmp_path / "clinic":
-        monkeypatch.setattr("meshcache.host.projects.find_project", folder.resolve)
-        machine.populate(cluster="default", secret="a" * 20)
-
-    machine.node(cluster="default").start().stop()
-
-    assert "shares the cluster 'default'" in caplog.text
-    assert "under another secret" in caplog.text
-
-
 def test_an_application_that_reads_before_it_starts_is_no_job(machine):
     machine.populate(secret="a" * 20)
     Cache("sessions", node=(node := machine.node(secret="b" * 20))).get(1)

@@ -6,8 +6,14 @@ import pytest
 
 from meshcache import ConfigError
 from meshcache.integrations.asgi import ResponseCache
+from meshcache.integrations.backends import create_cache
 
 
 def test_response_cache_refuses_a_scope():
     with pytest.raises(ConfigError, match="key="):
         ResponseCache(print, scope=str)
+
+
+def test_a_frameworks_backend_refuses_a_scope():
+    with pytest.raises(ConfigError, match="KEY_FUNCTION"):
+        create_cache("django", {"scope": str})

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from meshcache import NodeClosed
 from meshcache.testing import isolated
 
 pytest.importorskip("cachelib")
@@ -43,11 +44,12 @@ def test_caches_of_one_name_share_their_data(cache):
     assert None is MeshCache("sessions").get("a")
 
 
-def test_failed_writes_return_false_without_raising(node, cache):
+def test_failed_writes_return_false_but_a_failed_add_raises(node, cache):
     node.stop()
 
     assert not cache.set("a", 1)
-    assert not cache.add("a", 1)
+    with pytest.raises(NodeClosed):
+        cache.add("a", 1)
     assert not cache.delete("a")
     assert not cache.clear()
     assert [] == cache.set_many({"a": 1})

@@ -192,15 +192,15 @@ def test_stopped_node_misses_and_logs_failed_writes(node, cache, caplog):
     cache.set("a", 2)
     cache.clear()
 
-    assert not cache.add("b", 1)
     assert not cache.touch("a")
     assert not cache.delete("a")
     assert ["a"] == cache.set_many({"a": 1})
     assert 5 == cache.get_or_set("a", lambda: 5)
     assert MISSING is cache.get("a", MISSING)
-    with pytest.raises(ValueError, match="not found"):
-        cache.incr("a")
-    assert 7 == caplog.text.count("a cache write failed")
+    for write in cache.add, cache.incr:
+        with pytest.raises(meshcache.NodeClosed):
+            write("a", 1)
+    assert 5 == caplog.text.count("a cache write failed")
 
 
 def test_stopped_node_misses_in_async_methods(node, cache):
@@ -208,8 +208,9 @@ def test_stopped_node_misses_in_async_methods(node, cache):
         await cache.aset("a", 2)
         await cache.aclear()
         await cache.adelete_many(["a"])
+        with pytest.raises(meshcache.NodeClosed):
+            await cache.aadd("b", 1)
         return [
-            await cache.aadd("b", 1),
             await cache.atouch("a"),
             await cache.adelete("a"),
             await cache.aset_many({"a": 1}),
@@ -219,7 +220,7 @@ def test_stopped_node_misses_in_async_methods(node, cache):
 
     node.stop()
 
-    assert [False, False, False, ["a"], 5, None] == asyncio.run(use())
+    assert [False, False, ["a"], 5, None] == asyncio.run(use())
 
 
 def test_background_refresh_works_without_django_settings(node, monkeypatch):

@@ -87,6 +87,62 @@ def database(tmp_path):
     engine.dispose()
 
 
+def attempt(call, *arguments):
+    try:
+        return call(*arguments)
+    except meshcache.PeerUnavailable:
+        return "raised"
+
+
+def list_session_stores():
+    """Return the get, set and delete of each framework's sessions, and a prefix."""
+    web, flask = django.MeshCache("web", {}), cachelib.MeshCache()
+    store = litestar.MeshCache().with_namespace("sessions")
+
+    def block(method):
+        return lambda *arguments: asyncio.run(method(*arguments))
+
+    prefix = "django.contrib.sessions.cache"
+    return [
+        (web.get, web.set, web.delete, prefix),
+        (web.get, block(web.aset), block(web.adelete), f"{prefix}a"),
+        (flask.get, flask.set, flask.delete, "session:"),
+        (*map(block, (store.get, store.set, store.delete)), ""),
+    ]
+
+
+def test_a_failed_save_keeps_its_session_and_a_failed_logout_raises(other_host, until):
+    stores, web = list_session_stores(), django.MeshCache("web", {})
+    calls = []
+    for get, save, delete, prefix in stores:
+        for key in KEYS:
+            save(f"{prefix}s{key}", b"old"), save(f"{prefix}d{key}", b"old")
+        calls.append([partial(save, f"{prefix}s{key}", b"new") for key in KEYS])
+        calls.append([partial(delete, f"{prefix}d{key}") for key in KEYS])
+        del get
+    web.set_many(dict.fromkeys(KEYS, 1))
+    calls.append([partial(web.incr, key) for key in KEYS])
+    cached_db = [f"django.contrib.sessions.cached_db{key}" for key in KEYS]
+
+    other_host.send_signal(signal.SIGSTOP)
+    try:
+        with ThreadPoolExecutor(256) as pool:
+            refills = pool.map(web.set, cached_db, KEYS)
+            results = [pool.map(attempt, each) for each in calls]
+            outcomes = [[*each] for each in results]
+            assert {True, False} == set(refills)
+    finally:
+        other_host.send_signal(signal.SIGCONT)
+
+    assert all("raised" in each for each in outcomes)
+    until(lambda: not meshcache.node().stats()["engine"]["outbox_pending"], 30)
+    for (get, _, _, prefix), saves in zip(stores, outcomes[::2], strict=False):
+        for key, outcome in zip(KEYS, saves, strict=True):
+            allowed = {b"old", b"new"} if outcome == "raised" else {b"new"}
+            assert get(f"{prefix}s{key}") in allowed
+            assert get(f"{prefix}d{key}") is None
+
+
 def test_no_add_succeeds_and_no_invalidation_is_lost(other_host, database, until):
     web, flask = django.MeshCache("web", {}), cachelib.MeshCache()
     region, store = dogpile.MeshCache({}), litestar.MeshCache()
@@ -107,9 +163,9 @@ def test_no_add_succeeds_and_no_invalidation_is_lost(other_host, database, until
         return *cached, region.get_serialized(key), read_price(key)
 
     writes = [
-        lambda key: web.add(f"lock{key}", 2),
-        lambda key: web.set(f"lock{key}", 2, nx=True),
-        lambda key: flask.add(f"lock{key}", 2),
+        partial(attempt, lambda key: web.add(f"lock{key}", 2)),
+        partial(attempt, lambda key: web.set(f"lock{key}", 2, nx=True)),
+        partial(attempt, lambda key: flask.add(f"lock{key}", 2)),
         web.delete,
         flask.delete,
         region.delete,
@@ -120,13 +176,13 @@ def test_no_add_succeeds_and_no_invalidation_is_lost(other_host, database, until
         with ThreadPoolExecutor(64) as pool:
             commit = pool.submit(change_prices, None)
             results = [pool.map(write, KEYS) for write in writes]
-            granted = [sum(map(bool, each)) for each in results][:3]
+            answers = [set(each) for each in results][:3]
             pending = meshcache.node().stats()["engine"]["outbox_pending"]
         commit.result()
     finally:
         other_host.send_signal(signal.SIGCONT)
 
-    assert [0, 0, 0] == granted
+    assert [{False, "raised"}] * 3 == answers
     assert pending > 0
     until(lambda: not meshcache.node().stats()["engine"]["outbox_pending"], 30)
     assert {(None, None, None, NO_VALUE, 2)} == set(map(read_all, KEYS))

@@ -20,7 +20,7 @@ from meshcache.clock import monotonic
 from meshcache.codec.blocks import LimitExceeded
 from meshcache.codec.envelope import tags_of, unwrap
 from meshcache.codec.failure import ABSENT_FAILURE, Failure
-from meshcache.config.capacity import DefaultTimeout
+from meshcache.config.setting import DefaultTimeout
 from meshcache.engine.ops import EndLoad, Outcome
 from meshcache.errors import (
     LoadError,

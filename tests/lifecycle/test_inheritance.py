@@ -1,0 +1,77 @@
+"""A process finds the settings that it was not given as variables, or says so."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+import meshcache
+from meshcache.config.inheritance import export_settings, inherit_settings
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture
+def run(tmp_path):
+    environ = {k: v for k, v in os.environ.items() if "MESHCACHE" not in k}
+    environ |= {"MESHCACHE_RUNTIME_DIR": str(tmp_path), "MESHCACHE_LINGER": "0"}
+
+    def run_script(code, **variables):
+        (tmp_path / "script.py").write_text(code)
+        done = subprocess.run(
+            [sys.executable, "script.py"],
+            cwd=tmp_path,
+            env=environ | variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert 0 == done.returncode, done.stderr
+        return done
+
+    return run_script
+
+
+POOL = """
+import multiprocessing, subprocess, sys, meshcache
+
+prices = meshcache.Cache("prices")
+
+if __name__ == "__main__":
+    meshcache.start(cluster="shop", secret="s" * 32, max_bytes="8MB", seeds=list)
+    for method in "spawn", "forkserver":
+        prices.set("tea", 1)
+        context = multiprocessing.get_context(method)
+        (child := context.Process(target=prices.delete, args=["tea"])).start()
+        child.join()
+        print("tea" in prices)
+    code = "import meshcache; print(meshcache.node().config.cluster)"
+    sys.stdout.flush()
+    subprocess.run([sys.executable, "-c", code])
+    meshcache.stop()
+    subprocess.run([sys.executable, "-c", code])
+"""
+
+
+def test_a_child_process_uses_the_settings_that_its_parent_gave_in_code(run):
+    assert ["False", "False", "shop", "default"] == run(POOL).stdout.split()
+
+
+def test_a_variable_that_a_child_was_given_overrides_what_it_inherits():
+    given, environ = {"cluster": "shop", "linger": "5s"}, {"MESHCACHE_LINGER": "9"}
+    export_settings(environ, given, meshcache.Config(**given))
+
+    assert {"cluster": "shop", "linger": 5} == inherit_settings(environ)
+    assert {"cluster": "shop"} == inherit_settings(environ | {"MESHCACHE_LINGER": "1"})
+    assert {} == inherit_settings(environ | {"MESHCACHE_CLUSTER": "other"})
+
+
+def test_a_dotenv_file_that_nobody_has_loaded_is_named(run, tmp_path):
+    (tmp_path / ".env").write_text("\ufeffexport MESHCACHE_CLUSTER=shop\r\nA=1\r\n")
+    code = "import meshcache; meshcache.Cache('prices').get(1)"
+
+    assert ".env sets MESHCACHE_CLUSTER," in run(code).stderr
+    assert "" == run(code, MESHCACHE_CLUSTER="shop").stderr
