@@ -69,6 +69,7 @@ class _Default:
         self.was_created = self.has_caches = self.has_exported = False
         self.is_overridden = False
         self.overrides: Keywords = {}
+        self.given: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
         watch_forks(self)
 
@@ -81,9 +82,10 @@ class _Default:
             watch_server(_start_when_serving, is_forked=True)
 
     def create(self, settings: Keywords) -> Lifecycle:
-        testruns.notice_run(stop)
+        testruns.notice_run(stop_for_tests)
         self.overrides = testruns.find_overrides()
         self.was_created = True
+        settings = self.given = settings or self.given
         chosen = settings or cast("Keywords", inherit_settings(os.environ))
         created = self.make(**(chosen | self.overrides))
         if settings:
@@ -140,7 +142,7 @@ def start(**settings: Unpack[Keywords]) -> Lifecycle:
 def start_with_worker() -> None:
     """Have the default node start once this process, or each of its workers, serves."""
     if not _default.was_created:
-        testruns.notice_run(stop)
+        testruns.notice_run(stop_for_tests)
     if not _default.has_caches and is_preloading():
         derive_keys()
     if not _default.has_caches and "meshcache.preload" in sys.modules:
@@ -276,6 +278,7 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
         found, stands_in = _default.node or _default.provisional, _default.is_overridden
         if not stands_in:
             _default.node = _default.provisional = None
+            _default.given = {}
             if _default.has_exported:
                 _default.has_exported = False
                 os.environ.pop(VARIABLE, None)
@@ -284,6 +287,16 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
     elif found is not None:
         return found.stop(timeout)
     return 0
+
+
+def stop_for_tests() -> None:
+    """Stop the default node before or after a run of tests, and keep its settings.
+
+    The application has not asked for this stop, so it will not call `start` again.
+    """
+    given = _default.given
+    stop()
+    _default.given = given
 
 
 def stop_with_worker() -> None:

@@ -34,11 +34,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Begin the run before a `conftest.py` or pytest-django imports the application."""
     if _RUN not in early_config.stash:
-        run = Run(default.stop, isolates=early_config.getini(_EVERY_TEST) is not False)
+        isolates = early_config.getini(_EVERY_TEST) is not False
+        run = Run(default.stop_for_tests, isolates=isolates)
         early_config.stash[_RUN] = run
         early_config.add_cleanup(run.end)
         if run.is_isolated:
-            default.stop()  # The application was imported before this plugin.
+            default.stop_for_tests()  # The application was imported before this plugin.
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -163,3 +163,24 @@ def test_a_test_that_listens_is_not_taken_for_a_host_of_a_cluster(run, tmp_path)
     )
 
     assert run("-m unittest test_live").stderr.startswith(".\n")
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "unittest.main('test_shop', 'Rates.test_1', ['a'], exit=False)",
+        "import shop; pytest.main(['-p', 'meshcache.testing.plugin', '-k', 'test_1'])",
+    ],
+    ids=["unittest", "pytest"],
+)
+def test_a_program_keeps_its_settings_when_it_runs_tests(run, node, tests):
+    program = f"import pytest, unittest; {tests}; import shop; shop.notes.set('a', 1)"
+
+    run(
+        "-c",
+        program,
+        SETTINGS_IN_CODE=repr({"cluster": node.config.cluster}),
+        MESHCACHE_CLUSTER="",
+    )
+
+    assert {"a": 1} == node.cache("notes").get_many(["a", "note"])
