@@ -30,6 +30,7 @@ _NO_PEERS: Final[Keywords] = {
     "advertise": None,
     "data_port": 0,
     "seeds": (),
+    "arena_dir": None,
 }
 STANDALONE: Final[Keywords] = {
     **_NO_PEERS,

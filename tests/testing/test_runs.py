@@ -118,6 +118,20 @@ def test_settings_in_code_do_not_lead_to_the_server(run, node, runner):
     assert node.cache("notes").get("note") is None
 
 
+@pytest.mark.parametrize("source", ["variable", "code"])
+def test_a_chosen_arena_dir_does_not_lead_to_the_server(run, node, source):
+    folder = str(node.config.arena_dir or node.config.runtime_dir)
+    variables = {
+        "variable": {"MESHCACHE_ARENA_DIR": folder},
+        "code": {"SETTINGS_IN_CODE": repr({"arena_dir": folder})},
+    }
+
+    done = run(RUNNERS["unittest"], **variables[source])
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert node.cache("notes").get("note") is None
+
+
 @pytest.mark.release_unless(runner=["pytest", "unittest"])
 @pytest.mark.parametrize("runner", ["pytest", "unittest", "django"])
 def test_one_variable_shares_the_cache(run, node, runner):
