@@ -18,6 +18,7 @@ from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.backfill import Backfill
+from meshcache.engine.replication.expectations import Expectations
 from meshcache.engine.replication.follower import Bandwidth, confirm_taken
 from meshcache.engine.replication.merging import (
     ReleasedPartitions,
@@ -137,6 +138,7 @@ class Backfills:
         self.running: Final[dict[bytes, Backfill]] = {}
         self.finishing: Final[set[int]] = set()
         self.broken: Final = BrokenArrivals(context, manager, cluster)
+        self.expected: Final = Expectations(manager.store, role)
         self.completed: Final = Signal[[]]()
         self.cut_short: Final = Signal[[]]()
         self.blocked: Final = Signal[[]]()
@@ -182,7 +184,9 @@ class Backfills:
             backfill.merge.discarded |= self.broken.restorable
             self.running[host_id] = backfill
         try:
-            opened = yield from backfill.receive(release._replace(histories=fresh))
+            opened = yield from backfill.receive(
+                release._replace(histories=fresh), self.expected.partitions
+            )
         except LockUnavailable:
             if not backfill.lanes:
                 self.running.pop(host_id, None)

@@ -12,8 +12,10 @@ from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.store.recovery.lineage import Lineage
 from meshcache.store.stream import StreamReader
+from meshcache.wire.recovery import PartitionsReleased
 from tests.engine.calls import settle
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, recover
+from tests.engine.sweep import Hold
 
 pytestmark = pytest.mark.slow
 
@@ -194,3 +196,37 @@ def test_a_host_that_returns_and_dies_in_the_merge_takes_no_key_with_it(
     settle(mesh)
 
     assert {*KEYS} == call(mesh, 0, "aget_many", KEYS).keys()
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(world, replicas):
+    mesh = world(replicas=replicas)
+    mesh.start(2, 2)
+    simulator, missed, held_for = mesh.simulator, [], 0
+
+    def get_cache(seat):
+        return mesh.cache(seat, "c", near_ttl=0)
+
+    async def visit(seat, key):
+        missed.append(await get_cache(seat).aget((seat.host, key)) is None)
+
+    async def log_in(seat):
+        await get_cache(seat).aset_many({(seat.host, key): 1 for key in range(40)})
+
+    simulator.partition([0], [1])
+    simulator.advance(20)
+    for host in range(2):
+        mesh.do(host, log_in)
+    releases = Hold(mesh, PartitionsReleased)
+    simulator.heal()
+    mesh.find_each_other()
+    for step in range(400):
+        for host in range(2):
+            mesh.begin(host, visit, step % 40)
+        simulator.advance(0.005)
+        if (held_for := held_for + bool(releases.held)) == 30:
+            releases.release()
+    simulator.advance(1)
+
+    assert releases.is_released
+    assert [False] * 800 == missed
