@@ -25,8 +25,6 @@ MAX_CHECK_SECONDS: Final = 2.0
 
 MAX_BUSY_SECONDS: Final = 15.0
 
-PATH_TEST_DELAY: Final = 5.0
-
 KEEP_SECONDS: Final = 60.0
 """How long the connections to a node stay open after its last check."""
 
@@ -45,7 +43,6 @@ class Liveness:
         ask_port: begins the check of a peer at an address, whose result goes to
             `record`. It is None if this node makes no direct requests.
         find_port_holder: see `ZmqTransport.find_port_holder`.
-        test_path: called with the data address of a peer that keeps being late.
         found_busy: emitted with a late peer that has passed a check.
         found_silent: emitted with a busy peer that has failed one.
     """
@@ -60,7 +57,6 @@ class Liveness:
         self.timeout: Final = min(context.config.request_timeout / 2, MAX_CHECK_SECONDS)
         self.ask_port: Callable[[Peer, str], None] | None = None
         self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
-        self.test_path: Callable[[str], None] = lambda _address: None
         self.found_busy: Final = Signal[[Peer]]()
         self.found_silent: Final = Signal[[Peer]]()
 
@@ -97,7 +93,6 @@ class Liveness:
 
     def check(self, peer: Peer) -> Task[bool]:
         """Return whether a late peer is busy. A recent answer counts again."""
-        self._record_lateness(peer)
         asked = None if peer in self._waiting else self._asked.get(peer)
         is_recent = asked and self._context.now < asked[1] + self.timeout / 2
         if not (peer.is_busy and is_recent):
@@ -109,13 +104,6 @@ class Liveness:
         if peer.is_busy:
             self.found_busy.emit(peer)
         return peer.is_busy
-
-    def _record_lateness(self, peer: Peer) -> None:
-        """Have the path to a peer tested if it is late again, and gossip is not."""
-        now = self._context.now
-        since = peer.record_lateness(now, KEEP_SECONDS)
-        if now > since + PATH_TEST_DELAY and peer.member.state is State.ALIVE:
-            self.test_path(self.locate(peer)[1])
 
     def defer_verdict(self, peer: Peer, is_used: Callable[[Peer], bool]) -> Task[None]:
         """Keep a new suspect from being declared dead, for as long as it is busy.
