@@ -19,6 +19,7 @@ from meshcache.gateways.port import BACKLOG, Port
 from meshcache.gateways.tls import create_context
 from meshcache.lifecycle.gateways import ClientCounters
 from meshcache.lifecycle.sockets import close_inherited
+from meshcache.lifecycle.testruns import is_run_folder
 from meshcache.logs import Logger, defer_logs
 from meshcache.nodes import Node
 from meshcache.threads import allocate_lock, start_thread
@@ -77,8 +78,13 @@ class Server:
         self._started.acquire()
         # With the lock held, the port is about to be freed or belongs to another
         # program. Wait to find out, so that `start` can report the conflict.
-        while (listener := self._acquire_port()) is None and self._port.locked:
-            sleep(_TAKEOVER_INTERVAL)
+        try:
+            while (listener := self._acquire_port()) is None and self._port.locked:
+                sleep(_TAKEOVER_INTERVAL)
+        except ConfigError:
+            if not is_run_folder(config.runtime_dir):
+                raise
+            listener = None  # The development server has the port, or another run.
         serve = defer_logs()(lambda: asyncio.run(self._serve(listener)))
         self._join = start_thread(setting, serve)
         if not self._started.acquire(timeout=_START_TIMEOUT):

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable
 from dis import get_instructions
 from itertools import pairwise
+from pathlib import Path
 from shutil import rmtree
 from types import FrameType
 from typing import Any, Final, final
@@ -43,6 +44,7 @@ STANDALONE: Final[Keywords] = {
 """A node with these settings has a private store, no peers and no well-known port."""
 
 _DIRECTORY: Final = PREFIX + "RUNTIME_DIR"
+_FOLDER_PREFIX: Final = "meshcache-tests-"
 _RUNNERS: Final = {"unittest.main", "unittest.loader", "unittest.suite"}
 _TEST_SCRIPT: Final = re.compile(r"(^|[/\\])(tests|test_\w+|\w+_test)\.py$")
 
@@ -67,7 +69,7 @@ class Run:
         if self.is_isolated:
             from tempfile import mkdtemp  # noqa: PLC0415 - it costs a megabyte
 
-            self._folder = mkdtemp(prefix="meshcache-tests-")
+            self._folder = mkdtemp(prefix=_FOLDER_PREFIX)
             # A blank variable counts as unset, and a `.env` file does not replace it.
             ours = {PREFIX + name.upper(): "" for name in _NO_PEERS}
             ours[_DIRECTORY] = self._folder
@@ -141,6 +143,11 @@ def find_overrides() -> Keywords:
     """Return the settings that a run of tests imposes on the default node."""
     overrides = {} if Run.current is None else Run.current.find_overrides()
     return overrides | STANDALONE if is_django_test_run() else overrides
+
+
+def is_run_folder(runtime_dir: str | None) -> bool:
+    """Return whether a node with this directory belongs to a run of tests."""
+    return Path(runtime_dir or "").name.startswith(_FOLDER_PREFIX)
 
 
 def _may_isolate() -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 
@@ -130,6 +131,18 @@ def test_a_chosen_arena_dir_does_not_lead_to_the_server(run, node, source):
 
     assert 0 == done.returncode, done.stdout + done.stderr
     assert node.cache("notes").get("note") is None
+
+
+def test_a_run_does_without_a_gateway_whose_port_is_taken(run):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        done = run(
+            RUNNERS["unittest"],
+            MESHCACHE_REDIS=f"127.0.0.1:{server.getsockname()[1]}",
+            SETTINGS_IN_CODE=repr({"linger": 0}),
+        )
+
+    assert 0 == done.returncode, done.stderr
+    assert "3 tests" in done.stderr
 
 
 @pytest.mark.release_unless(runner=["pytest", "unittest"])
