@@ -184,7 +184,7 @@ def _decode_and_cache(
     value = region.codec.unpack(encoded, 0, _can_give_up(region, encoded))
     kept = value
     if region.copy and not is_immutable(value):
-        if len(encoded) >= LARGE:
+        if _can_give_up(region, encoded):
             return value
         kept = EncodedValue(region.codec.unpack, encoded)
     until = min(expires, now + region.near_seconds)
@@ -194,7 +194,7 @@ def _decode_and_cache(
 
 def _can_give_up(region: Region, stored: bytes) -> bool:
     """Return whether arrays may use the memory of *stored*: no near entry keeps it."""
-    return not region.copy or len(stored) >= LARGE
+    return not region.copy or (len(stored) >= LARGE and region.codec.name == "msgpack")
 
 
 def near_value(region: Region, near_key: object) -> Any:
@@ -307,7 +307,7 @@ def cache_near(
             return
         until = region.freshness.near_until(envelope, until, now)
     if region.copy and not is_immutable(value):
-        if len(body) >= LARGE:
+        if _can_give_up(region, body):
             return
         if envelope is not None:
             body = (envelope if envelope.body else unwrap(body)).decompress().body

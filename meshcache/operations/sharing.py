@@ -1,9 +1,9 @@
 """Decide which values the callers of a process may share.
 
 Only what cannot be changed is shared. For any other value the near cache keeps the
-encoding, which each hit decodes. A large one stays in the host's store, because reading
-it there costs little beside decoding it. With `copy=False`, callers share everything
-but the loader's own objects, which may belong to its session.
+encoding, which each hit decodes. A large one in msgpack stays in the host's store,
+because its arrays can then use the bytes that were read. With `copy=False`, callers
+share everything but the loader's own objects, which may belong to its session.
 """
 
 from __future__ import annotations

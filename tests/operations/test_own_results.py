@@ -205,3 +205,15 @@ def test_a_value_that_stops_decoding_is_a_miss(solo, name):
 
     assert (None, {}) == (cache.get("key"), cache.get_many(["key"]))
     assert [2] == cache.get_or_load("key", lambda: [2])
+
+
+def test_a_large_pickle_is_read_from_the_near_cache_as_a_new_object():
+    with isolated():
+        pages = meshcache.Cache("pages", codec="pickle")
+        pages.set("home", {"body": bytes(100_000)})
+        for _ in range(5):
+            pages.get("home").clear()
+
+        entry = pages.get_entry("home")
+
+    assert ("near", {"body": bytes(100_000)}) == (entry.tier, entry.value)
