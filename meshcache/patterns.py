@@ -10,20 +10,22 @@ _TOKEN: Final = rb"(?s)\\.|\[(?:\\.|[^\]])*\]?|."
 _CLASS_ITEM: Final = rb"(?s)\\.|.-.|."
 
 
-def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
-    """Return a regular expression whose `fullmatch` is equivalent to *pattern*.
+def compile_glob(*patterns: bytes) -> re.Pattern[bytes]:
+    """Return a regular expression whose `fullmatch` finds what any pattern matches."""
+    return re.compile(b"|".join(map(_translate_glob, patterns)), re.DOTALL)
 
-    The parts between stars are atomic groups, which rules out exponential backtracking.
-    """
+
+def _translate_glob(pattern: bytes) -> bytes:
+    """Make the parts between stars atomic, to rule out exponential backtracking."""
     tokens = re.findall(_TOKEN, pattern)
     groups = [list(group) for star, group in groupby(tokens, b"*".__eq__) if not star]
     parts = [b"".join(map(_translate_token, group)) for group in groups]
     if b"*" not in tokens:
-        return re.compile(b"".join(parts), re.DOTALL)
+        return b"".join(parts)
     first = b"" if tokens[0] == b"*" else parts.pop(0)
     last = b"" if tokens[-1] == b"*" else parts.pop()
     middle = b"".join(b"(?>.*?%b)" % part for part in parts)
-    return re.compile(first + middle + b".*" + last, re.DOTALL)
+    return first + middle + b".*" + last
 
 
 def find_literal_prefix(*patterns: bytes) -> bytes:

@@ -26,7 +26,7 @@ listing_find_key(const Py_buffer *units, uint32_t offset, size_t *length)
 
 static PyObject *
 listing_select(const Py_buffer *slots, const Py_buffer *units, const Py_buffer *prefix,
-               Py_ssize_t limit)
+               Py_ssize_t limit, double now)
 {
     PyObject *keys = PyList_New(0);
     if (!keys)
@@ -40,7 +40,10 @@ listing_select(const Py_buffer *slots, const Py_buffer *units, const Py_buffer *
         if (!key)
             continue;
         size_t skipped = variant_of(key, length);
-        if (length - skipped < wanted || memcmp(key + skipped, prefix->buf, wanted) != 0)
+        double expires; /* The last field before the key. */
+        memcpy(&expires, key - sizeof expires, sizeof expires);
+        if (expires <= now || length - skipped < wanted ||
+            memcmp(key + skipped, prefix->buf, wanted) != 0)
             continue;
         PyObject *found = PyBytes_FromStringAndSize((const char *)key, (Py_ssize_t)length);
         int is_added = found && PyList_Append(keys, found) == 0;
@@ -53,15 +56,18 @@ listing_select(const Py_buffer *slots, const Py_buffer *units, const Py_buffer *
     return Py_BuildValue("(nN)", (Py_ssize_t)slot, keys);
 }
 
-/* (slots, units, prefix, limit) -> (the number of slots read, keys) */
+/* (slots, units, prefix, limit, now) -> (the number of slots read, keys) */
 static PyObject *
 fast_select_keys(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
 {
     enum { SLOTS_ARGUMENT, UNITS_ARGUMENT, PREFIX_ARGUMENT, BUFFERS };
-    if (PyVectorcall_NARGS(count) != BUFFERS + 1 || names)
+    if (PyVectorcall_NARGS(count) != BUFFERS + 2 || names)
         return fast_otherwise(self, given, count, names);
     Py_ssize_t limit = PyLong_AsSsize_t(given[BUFFERS]);
     if (limit == -1 && PyErr_Occurred())
+        return NULL;
+    double now = PyFloat_AsDouble(given[BUFFERS + 1]);
+    if (now == -1 && PyErr_Occurred())
         return NULL;
     Py_buffer buffers[BUFFERS];
     int held = 0;
@@ -70,7 +76,7 @@ fast_select_keys(PyObject *self, PyObject *const *given, size_t count, PyObject 
     PyObject *result = NULL;
     if (held == BUFFERS)
         result = listing_select(buffers + SLOTS_ARGUMENT, buffers + UNITS_ARGUMENT,
-                                buffers + PREFIX_ARGUMENT, limit);
+                                buffers + PREFIX_ARGUMENT, limit, now);
     while (held)
         PyBuffer_Release(buffers + --held);
     return result;

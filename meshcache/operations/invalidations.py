@@ -86,21 +86,21 @@ def delete_matching(
 def _delete_matching(
     region: Region, runtime: Runtime, prefix: bytes, globs: Sequence[bytes]
 ) -> Steps[int]:
-    records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
+    records, pattern = [*map(make_pattern_record, globs)], compile_glob(*globs)
     deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
     with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
-        deleted += yield from _scan_and_delete(region, runtime, prefix, patterns)
+        deleted += yield from _scan_and_delete(region, runtime, prefix, pattern)
     region.counters.invalidations()
     missed = yield from _broadcast(region, runtime, records, "delete_pattern")
     if missed is None:
         return deleted
     if missed:
         raise _broadcast_error(f"delete_pattern in {region.name!r}", missed)
-    return deleted + (yield from _scan_and_delete(region, runtime, prefix, patterns))
+    return deleted + (yield from _scan_and_delete(region, runtime, prefix, pattern))
 
 
 def _scan_and_delete(
-    region: Region, runtime: Runtime, prefix: bytes, patterns: list[re.Pattern[bytes]]
+    region: Region, runtime: Runtime, prefix: bytes, pattern: re.Pattern[bytes]
 ) -> Steps[int]:
     deleted, cursor = 0, None
     while cursor != 0:
@@ -112,7 +112,7 @@ def _scan_and_delete(
             any_state=True,
             outage_timeout=region.outage_timeout,
         )
-        if keys := [key for key in page if any(p.fullmatch(key) for p in patterns)]:
+        if keys := [*filter(pattern.fullmatch, page)]:
             deleted += yield from delete_many(region, runtime, keys)
     return deleted
 

@@ -6,6 +6,7 @@ returns every key that exists for its whole duration, though possibly more than 
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import compress, count, islice
 from mmap import mmap
 from typing import Final
@@ -15,7 +16,7 @@ from meshcache.hashing import PARTITION_SHIFT, key_hash, strip_variant
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
 from meshcache.store.layout import BACKUP_BIT, UNIT, WAYS
-from meshcache.store.record import FIXED_BYTES
+from meshcache.store.record import FIXED, FIXED_BYTES
 from meshcache.store.store import Store, StoreSteps
 
 ALL_KEYS: Final = b"\0\0"
@@ -33,7 +34,11 @@ _CURSOR_BITS: Final = 34
 
 @native.select_keys
 def select_keys(
-    slots: memoryview[int], units: memoryview[int], prefix: bytes, limit: int
+    slots: memoryview[int],
+    units: memoryview[int],
+    prefix: bytes,
+    limit: int,
+    now: float,
 ) -> tuple[int, list[bytes]]:
     """Find up to *limit* keys that begin with *prefix*, apart from their variant.
 
@@ -42,15 +47,16 @@ def select_keys(
         units: the bytes of the records that they refer to.
         prefix: empty for all keys.
         limit: Python also stops after so many keys that do not match.
+        now: monotonic seconds. Expired entries are left out, and so are tombstones.
 
     Returns:
-        how many slots were read; and the keys, whose entries may have ended.
+        how many slots were read; and the keys, whose entries may be invalidated.
     """
     offsets, keys = slots.cast("I")[::2].tolist(), []
     taken = [*islice(compress(count(), offsets), limit + 1)]
     for slot in taken[:limit]:
         record = units[UNIT * offsets[slot] :]
-        if len(record) < FIXED_BYTES:
+        if len(record) < FIXED_BYTES or FIXED.unpack_from(record)[-1] <= now:
             continue
         length = record[:UNIT].cast("Q")[0] >> 16 & 0xFFFF
         key = record[FIXED_BYTES : FIXED_BYTES + length].tobytes()
@@ -69,7 +75,8 @@ def list_keys(
         prefix: of full keys without their variant, or `ALL_KEYS`.
         cursor: 0, or the cursor from the previous call.
         now: monotonic seconds.
-        any_state: whether to include the copies of partitions that others serve.
+        any_state: whether to include the copies of partitions that others serve, and
+            invalidated entries. That saves a lookup for each key.
 
     Returns:
         the next cursor, 0 after the last key; and the keys.
@@ -84,6 +91,11 @@ def list_keys(
     found: list[bytes] = []
     start = b"" if prefix == ALL_KEYS else prefix
 
+    def is_listed(entries: Entries, key: bytes) -> bool:
+        hashed = key_hash(key)
+        is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
+        return not is_copy and bool(entries.live_version(key, hashed, now))
+
     def scan() -> None:
         nonlocal position
         memory = store.headers[number].obj
@@ -96,17 +108,10 @@ def list_keys(
             8 * slot : 8 * min(slot + SLOTS_PER_STEP, used)
         ]
         units = whole[layout.units_at : layout.total]
-        end, keys = select_keys(slots, units, start, ENTRIES_PER_STEP)
-        for key in keys:
-            is_internal = prefix == ALL_KEYS and key[:1] <= b"\0"
-            hashed = key_hash(key)
-            is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
-            if is_internal or (is_copy and not any_state):
-                continue
-            if entries.live_version(key, hashed, now) or (
-                any_state and entries.get_left(key, hashed, now)
-            ):
-                found.append(key)
+        end, keys = select_keys(slots, units, start, ENTRIES_PER_STEP, now)
+        if prefix == ALL_KEYS:
+            keys = [key for key in keys if key[:1] > b"\0"]  # The others are internal.
+        found.extend(keys if any_state else filter(partial(is_listed, entries), keys))
         position = step.encode(slot + end) if slot + end < used else 0
 
     yield from store.with_segment_lock(number, scan)

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(not native.built, reason="needs the compiled par
 def read_all(select, slots, units, prefix, limit):
     found = []
     while slots:
-        count, keys = select(slots, units, prefix, limit)
+        count, keys = select(slots, units, prefix, limit, 0.0)
         assert len(keys) <= limit
         slots, found = slots[8 * count :], found + keys
     return found
@@ -36,7 +36,9 @@ def test_both_scans_find_the_same_keys_in_random_memory(prefix, limit):
     assert expected == read_all(select_keys, slots, units, prefix, limit)
 
 
-@pytest.mark.parametrize("arguments", [(b"", b"", "text", 1), (b"", b"", b"", None)])
+@pytest.mark.parametrize(
+    "arguments", [(b"", b"", "text", 1, 0.0), (b"", b"", b"", None, 0.0)]
+)
 def test_invalid_arguments_raise(arguments):
     with pytest.raises(TypeError):
         select_keys(*arguments)
