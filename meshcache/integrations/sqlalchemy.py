@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cache, partial, wraps
+from threading import Event
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -44,7 +45,7 @@ from meshcache.operations.commits import (
     other_writers,
     track_writer,
 )
-from meshcache.runtime.loading.chain import get_load, skip_store, skip_store_if
+from meshcache.runtime.loading.chain import get_load, skip_store_if, skip_store_unless
 
 __all__ = ["depends_on"]
 
@@ -134,6 +135,7 @@ def _follow_transactions() -> None:
     _call_before(Session, "_identity_lookup", _before_lookup)
     event.listen(Session, "after_transaction_create", _after_session_create)
     event.listen(Session, "after_begin", _after_session_begin)
+    event.listen(Session, "after_commit", _after_session_commit)
     other_writers.append(_list_changed_sessions)
 
 
@@ -283,11 +285,13 @@ def _before_statement(_cursor: Any, sql: str, *rest: Any) -> None:
         for dependency in _iter_affected(write, use_row_events=True):
             transaction.add(dependency)
     # Without autoflush, a query returns the objects as the session has changed them.
-    if get_load() is not None and any(
-        isinstance(each, _SessionState) and each.is_hiding_changes(transaction)
-        for each in iter_writers()
-    ):
-        skip_store()
+    if get_load() is not None:
+        for each in iter_writers():
+            if (
+                isinstance(each, _SessionState)
+                and ref(transaction) in each.transactions
+            ):
+                each.record_read()
 
 
 def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
@@ -438,6 +442,8 @@ class _SessionState:
         self.transactions: tuple[ref[Transaction], ...] = ()
         self.repeats: Repeats | None = None
         """For the connections that its transaction has yet to take."""
+        self.committed: Event | None = None
+        """Set by the commit of a transaction whose changed objects a load has seen."""
 
     def _has_unflushed(self) -> bool:
         session = self._session()
@@ -450,14 +456,15 @@ class _SessionState:
             if (transaction := reference()) is not None:
                 yield transaction
 
-    def is_hiding_changes(self, transaction: Transaction) -> bool:
-        """Whether it queries in *transaction* without having flushed its changes."""
-        return ref(transaction) in self.transactions and self._has_changed_objects()
+    def record_read(self) -> None:
+        """Keep a load that may get a changed object private, unless it commits that."""
+        if self._has_changed_objects():
+            self.committed = self.committed or Event()
+            skip_store_unless(self.committed.is_set)
 
     def record_lookup(self) -> None:
-        """Keep the running load private if it may get a changed object."""
-        if self._has_changed_objects():
-            skip_store()
+        """Do `record_read` for a read without a query, which may get flushed rows."""
+        self.record_read()
         for transaction in self._iter_transactions():
             transaction.record_statement(is_write=False)
 
@@ -506,7 +513,13 @@ def _before_session_statement(state: Any) -> None:
 def _after_session_create(session: Session, transaction: Any) -> None:
     state = _track_session(session)
     if transaction.parent is None:
-        state.transactions, state.repeats = (), None
+        state.transactions, state.repeats, state.committed = (), None, None
+
+
+def _after_session_commit(session: Session) -> None:
+    state = vars(session).get(_STATE)
+    if state and state.committed and not session.in_nested_transaction():
+        state.committed.set()
 
 
 def _after_session_begin(session: Session, _: Any, connection: Connection) -> None:

@@ -99,6 +99,35 @@ def test_load_that_commits_its_own_row_is_stored():
     assert 3 == create() == create.peek()
 
 
+@pytest.mark.parametrize("autoflush", [False, True])
+def test_load_that_reads_before_it_flushes_and_commits_is_stored(autoflush):
+    @meshcache.memoize(name="create")
+    def create():
+        with Session(autoflush=autoflush) as session, session.begin():
+            session.add(Tea(id=3, price=3))
+            return session.get_one(Tea, 1).price
+
+    assert 1 == create() == create.peek()
+
+
+@pytest.mark.parametrize("end", ["rollback", "close"])
+def test_load_that_discards_the_change_that_it_has_read_is_not_stored(end):
+    @meshcache.memoize(name="read", ignore="session")
+    def read(session):
+        found = session.get_one(Tea, 1).price
+        session.expire_all()
+        session.begin_nested().commit()
+        getattr(session, end)()
+        session.commit()
+        return found
+
+    with Session() as session:
+        (tea := session.get_one(Tea, 1)).price = 0
+        assert tea.price == read(session)
+
+    assert MISSING is read.peek()
+
+
 def test_transaction_that_only_reads_repeats_nothing():
     with Session.begin() as session:
         session.get_one(Tea, 1)
