@@ -6,6 +6,7 @@ Importing this module makes them the default of the option `scope`; see `framewo
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
@@ -17,12 +18,19 @@ from django.utils.translation import get_language
 from meshcache.memoized.scopes import set_default_reader
 
 _import = cache(import_string)
+_is_reading = ContextVar("meshcache_reading_tenant", default=False)
 
 
 def _read_tenant(key_function: Any) -> str:
+    if _is_reading.get():  # The key function finds the tenant with a memoized call.
+        return ""
     # Not imported earlier, since its module may need the models.
     make_key = _import(key_function) if isinstance(key_function, str) else key_function
-    return str(make_key("meshcache", "", 1))
+    token = _is_reading.set(True)
+    try:
+        return str(make_key("meshcache", "", 1))
+    finally:
+        _is_reading.reset(token)
 
 
 def _read_all(readers: list[Callable[[], object]]) -> str:
