@@ -5,12 +5,14 @@ cluster of its own would lose invalidations in silence whenever the rule is wron
 the first *project* registers each cache that it uses, and another one is refused.
 
 A registration is a small file beside the store, and lasts as long as the entries. One
-that only a developer's terminal has used lapses once all processes have left the store.
-The next project then empties that cache, and takes it over.
+that only a developer's terminal has used, or whose folder is gone, lapses once all
+processes have left the store. The next project then empties that cache, and takes it
+over.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import sys
@@ -42,8 +44,13 @@ _ROOT_FILES: Final = (
 )
 _INSTALLED: Final = re.compile(r".*/(site|dist)-packages/[^/]+")
 _RELEASE: Final = re.compile(
-    r"(?<=/releases/)\d[^/]*|\d{4}-\d\d-\d\d[\d_T-]*|\d+(\.\d+)+"
-    r"|(?<![a-z0-9])(?=[a-f]*\d)[0-9a-f]{7,}(?![a-z0-9])"
+    r"""(?x)(?:(?:
+        (?: (?<=/releases/) | (?<=/builds/) | (?<=/deploys/) ) v?\d[^/]*
+        | (?:release|build|deploy)[-_]?v?\d+ (?![a-z0-9.])
+        | 20\d\d[-_]?\d\d[-_]?\d\d [\dTZ:_-]* (?![a-z0-9])
+        | \d+(?:\.\d+)+ (?:(?:a|b|rc|\.dev|\.post)\d+)?
+        | (?<![a-z0-9]) (?=[a-f]*\d) [0-9a-f]{7,} (?![a-z0-9])
+    )[-_]?)+"""
 )
 """What differs between the folders of two releases: a number, date, version or hash."""
 
@@ -72,6 +79,8 @@ class _Term(IntEnum):
 class _Project(NamedTuple):
     folder: str
     database: str
+    imports: str = ""
+    """The digests of the projects that its first process had imported."""
 
     def __str__(self) -> str:
         database = self.database and f" with the database {self.database!r}"
@@ -81,11 +90,21 @@ class _Project(NamedTuple):
         """Return whether this process, of this project, also belongs to *other*."""
         if self.database and other.database and self.database != other.database:
             return False
-        return self.folder == other.folder or any(
-            other.folder == _find_folder(os.path.dirname(file))  # noqa: PTH120
-            for module in [*sys.modules.values()]
-            if (file := _get_file(module))
+        return (
+            self.folder == other.folder
+            or _digest(self.folder) in other.imports.split()
+            or _digest(other.folder) in _list_imports()
         )
+
+
+def _digest(text: str) -> str:
+    return xxh3_64_hexdigest(os.fsencode(text))
+
+
+def _list_imports() -> set[str]:
+    """Return the digests of the folders of all projects that this process imports."""
+    files = filter(None, map(_get_file, [*sys.modules.values()]))
+    return {_digest(_find_folder(each)) for each in {*map(os.path.dirname, files)}}
 
 
 def find_origin(name: str) -> Origin | None:
@@ -136,7 +155,7 @@ def register_cache(
         return
     if (project := _find_project(origin)) is not None:
         name = f"{origin.name}\0{project.folder if origin.is_by_folder else ''}"
-        path = folder / f"project-{store_id:x}-{xxh3_64_hexdigest(os.fsencode(name))}"
+        path = folder / f"project-{store_id:x}-{_digest(name)}"
         with suppress(OSError):  # A full disk must not stop a node.
             if not config.is_named and config.secret is None:
                 _check_named_clusters(path, project)
@@ -153,15 +172,22 @@ def register_cache(
     _registered.add((store_id, origin))
 
 
-def lapse_terminals(handle: StoreHandle) -> None:
+def lapse_registrations(handle: StoreHandle) -> None:
     """Update the registrations of a store that no other process is using."""
     assert handle.path is not None
     with suppress(OSError):
         for path in handle.path.glob("project-*"):
             if not path.name.startswith(f"project-{handle.store.shared.host:x}-"):
                 path.unlink()  # Its store was emptied.
-            elif (held := _read(path)) and held[1] is _Term.TERMINAL:
+            elif (held := _read(path)) and (
+                held[1] is _Term.TERMINAL or _is_gone(held[0].folder)
+            ):
                 _write(path, held[0], _Term.LAPSED, os.replace)
+
+
+def _is_gone(folder: str) -> bool:
+    pattern = "*".join(map(glob.escape, folder.split("*")))
+    return not any(glob.iglob(pattern))  # noqa: PTH207 - it is absolute
 
 
 def _register(
@@ -173,24 +199,35 @@ def _register(
         if len([*path.parent.glob("project-*")]) >= MAX_REGISTRATIONS:
             return None
         with suppress(FileExistsError):
-            _write(path, project, term, os.link)
+            _write(path, _add_imports(project, config), term, os.link)
     holder, held_term = _read(path) or (project, _Term.LAPSED)
     if config.is_named or project.includes(holder):
         if term > held_term:
             _write(path, holder, term, os.replace)
     elif held_term is _Term.LAPSED and not config.seeds:
         empty()  # First, because a sibling may use the cache as soon as it is ours.
-        _write(path, project, term, os.replace)
+        _write(path, _add_imports(project, config), term, os.replace)
     else:
         return holder
     return None
 
 
+def _add_imports(project: _Project, config: Config) -> _Project:
+    """Keep a script that is first from shutting out the application that it imports."""
+    return project._replace(
+        imports="" if config.is_named else " ".join(_list_imports())
+    )
+
+
 def _check_named_clusters(path: Path, project: _Project) -> None:
     """Refuse a job that lacks the name under which its application has this cache."""
+    if (own := _read(path)) and own[1] is _Term.LASTING:
+        return  # It ran without a name first, so the named one is another deployment.
     digest = path.name.rpartition("-")[2]
+    used = tuple(f"project-{store_id:x}-" for store_id, _ in _registered.copy())
     for other in path.parents[1].glob(f"*/project-*-{digest}"):
-        held = None if other.parent == path.parent else _read(other)
+        is_own = other.parent == path.parent or other.name.startswith(used)
+        held = None if is_own else _read(other)
         if held is None or not project.includes(held[0]):
             continue
         if held[1] is _Term.LASTING or not is_unused(other.parent):
@@ -205,8 +242,8 @@ def _check_named_clusters(path: Path, project: _Project) -> None:
 
 def _read(path: Path) -> tuple[_Project, _Term] | None:
     with suppress(OSError, ValueError):
-        folder, database, term = os.fsdecode(path.read_bytes()).split("\0")
-        return _Project(folder, database), _Term(int(term))
+        folder, database, imports, term = os.fsdecode(path.read_bytes()).split("\0")
+        return _Project(folder, database, imports), _Term(int(term))
     return None
 
 

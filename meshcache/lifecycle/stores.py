@@ -15,7 +15,7 @@ from meshcache.config import Config
 from meshcache.config.capacity import DefaultSize
 from meshcache.config.runtime_dir import directory_path
 from meshcache.host.names import find_store, label_store
-from meshcache.host.projects import lapse_terminals
+from meshcache.host.projects import lapse_registrations
 from meshcache.host.stores import (
     Access,
     StoreHandle,
@@ -152,7 +152,7 @@ def open_host_store(config: Config, *, is_passive: bool = False) -> StoreHandle:
             try:
                 handle.may_be_on_disk = bool(config.arena_dir or config.runtime_dir)
                 if handle.is_first and handle.users == 1 and handle.path is not None:
-                    lapse_terminals(handle)
+                    lapse_registrations(handle)
                 _record_secret(config, handle)
             except BaseException:
                 handle.leave()

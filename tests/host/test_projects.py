@@ -58,6 +58,13 @@ def leave_value(machine, folder, **options):
         ("shop/releases/20270104093000", "shop/releases/20270105101500"),
         ("shop/3fa9c1d", "shop/b77e02a"),
         ("shop-1.4.0", "shop-1.5.0"),
+        ("shop-1.5.0rc1", "shop-1.5.0"),
+        ("shop/releases/v41", "shop/releases/v42"),
+        ("shop/builds/41", "shop/builds/42"),
+        ("shop/release-41", "shop/release-42"),
+        ("shop/2027-01-04T09:30:00", "shop/2027-01-05T10:15:00"),
+        ("shop/20270104_0930", "shop/20270105_1015"),
+        ("shop/20270104-3fa9c1d", "shop/20270105-7702914"),
     ],
 )
 def test_the_folders_of_two_releases_are_one_application(machine, first, second):
@@ -124,6 +131,38 @@ def test_a_job_that_lacks_the_applications_cluster_name_is_refused(machine):
     assert machine("clinic")[0].get(7) is None
 
 
+@pytest.mark.slow
+def test_a_site_goes_on_after_its_code_has_run_under_a_name(machine):
+    leave_value(machine, "shop")
+    leave_value(machine, "shop", cluster="staging")
+
+    assert "shop" == machine("shop")[0].get(7)
+
+
+@pytest.mark.slow
+def test_a_process_may_have_a_named_node_beside_an_unnamed_one(machine):
+    (named, _), (unnamed, _) = machine("shop", cluster="shop"), machine("shop")
+    named.set(7, "named")
+
+    assert unnamed.get(7) is None
+
+
+@pytest.mark.slow
+def test_a_folder_that_is_gone_gives_way(machine, tmp_path):
+    leave_value(machine, "shop")
+    (tmp_path / "shop").rename(tmp_path / "store")
+
+    assert machine("store")[0].get(7) is None
+
+
+@pytest.mark.slow
+def test_a_stopped_site_in_release_folders_keeps_its_cache(machine):
+    leave_value(machine, "[shop]/releases/41")
+
+    with pytest.raises(ConfigError):
+        machine("clinic")[0].get(7)
+
+
 @pytest.fixture
 def run_python(tmp_path):
     environment = {k: v for k, v in os.environ.items() if "MESHCACHE" not in k}
@@ -160,6 +199,20 @@ def test_a_script_that_imports_the_application_may_open_its_cache(run_python, tm
 
     assert "Ada\n" == run_python(jobs, "job.py")
     assert "Ada\n" == run_python(jobs, "-c", f"{opening}print(cache.get(7))")
+
+
+@pytest.mark.slow
+def test_such_a_script_may_also_run_before_the_application(run_python, tmp_path):
+    shop, jobs = tmp_path / "shop", tmp_path / "jobs"
+    shop.mkdir(), jobs.mkdir()
+    opening = "import meshcache; cache = meshcache.Cache('users'); "
+    (shop / "models.py").touch()
+    (shop / "app.py").write_text(f"{opening}print(cache.get(7))")
+    imports = f"import sys; sys.path.append({str(shop)!r}); import models"
+    (jobs / "job.py").write_text(f"{imports}; {opening}cache.set(7, 'Ada')")
+    run_python(jobs, "job.py")
+
+    assert "Ada\n" == run_python(shop, "app.py")
 
 
 SETTINGS = """
