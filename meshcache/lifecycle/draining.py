@@ -106,7 +106,9 @@ class HostView(View):
     def fits_others(self) -> bool:
         runtime, me = self._runtime, self._runtime.me
         others = [m for m in runtime.table.members if m.host_id != me.host_id]
-        return have_room(others, self._share_by_weight, runtime.config.replicas)
+        return have_room(
+            others, self._share_by_weight, runtime.ownership.replication_enabled
+        )
 
     @cached_property
     def _share_by_weight(self) -> float:
@@ -203,8 +205,7 @@ class Drainer:
             entries += count_entries_left(self._runtime.store, monotonic())
         if ledger.cut_partitions or machine.outcome is Outcome.TIMED_OUT:
             advice = (
-                "Give the stop more time, with the timeout of stop() or of gunicorn, "
-                "or keep backups (replicas=1)."
+                "Give the stop more time, with the timeout of stop() or of gunicorn."
             )
         elif machine.outcome is Outcome.STALLED:
             advice = "The other hosts stopped fetching; check that they are reachable."

@@ -253,7 +253,7 @@ class Awareness:
 
 
 class Changed(NamedTuple):
-    """A member is new, or its state, epoch, addresses, host or weight has changed.
+    """A member is new, or its state, epoch, addresses, host, weight or backups changed.
 
     `previous` is its earlier state, or None if it is new. A new incarnation alone is
     not reported. This node reports its own join and leave too.

@@ -431,11 +431,11 @@ class Swim:
         return self._effects()
 
     def announce(self, me: Member, now: float) -> list[Effect]:
-        """Gossip a change of this node's addresses, host or weight."""
+        """Gossip a change of this node's addresses, host, weight or stance."""
         assert me[:2] == self.me[:2]
         assert size_of(me) <= MAX_MEMBER_BYTES
         if self._is_active(now):
-            raised = min(self.me.incarnation + 1, INCARNATION_MAX)
+            raised = min(max(self.me.incarnation + 1, me.incarnation), INCARNATION_MAX)
             self._view.update_self(me._replace(incarnation=raised, state=State.ALIVE))
             self._core.out.append(Changed(self.me, State.ALIVE))
         return self._effects()

@@ -13,6 +13,7 @@ from typing import Final, final
 from meshcache.clock import NEVER
 from meshcache.membership.core import Changed, Core, Outbid
 from meshcache.membership.roster import MemberRecord
+from meshcache.membership.stances import read_stance
 from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import Accusation
@@ -99,7 +100,7 @@ class View:
         self._update_suspicion(known, member)
         if known is None:
             core.out.append(Changed(member, None))
-        elif (known.epoch, known[3:]) != (member.epoch, member[3:]):
+        elif _list_reported(known) != _list_reported(member):
             core.out.append(Changed(member, known.state))
         moved = known is None or known.address != member.address
         if moved and member.state <= State.SUSPECT:
@@ -362,6 +363,11 @@ def _is_about(accusation: Accusation, member: Member) -> bool:
 # incarnation, so a member wrongly declared dead can rejoin. And the stored incarnation
 # rises even if the state does not change; otherwise an old ALIVE could revive the
 # member.
+
+
+def _list_reported(member: Member) -> tuple[object, ...]:
+    """Return the parts of a record whose change is reported."""
+    return member.epoch, member[3:], read_stance(member)
 
 
 def supersedes(new: Member, known: Member) -> bool:

@@ -89,7 +89,7 @@ class Silences:
         for peer in sorted(peers, key=lambda each: each.avoided)[:MAX_PROBED_NODES]:
             self._context.run(self._calls.probe(peer, self._probed))
         store, now = store_of(op.host_id), self._context.now
-        if self._context.config.replicas and store not in self._slow_since:
+        if self._context.replicas and store not in self._slow_since:
             self._slow_since[store] = now
             self._context.run(self._judge(store, now))
 

@@ -82,22 +82,16 @@ class PartitionManager:
         store: this host's store.
         placement: assigns partitions to hosts.
         recovery: the write histories and the replication ledger.
-        always_logged: whether deletes are always logged, for backups.
     """
 
     def __init__(
-        self,
-        store: Store,
-        placement: Placement,
-        recovery: RecoveryState,
-        *,
-        always_logged: bool = False,
+        self, store: Store, placement: Placement, recovery: RecoveryState
     ) -> None:
         self.store: Final = store
         self.recovery: Final = recovery
         self.outbox: Final = recovery.outbox
         self.ownership: Final = Ownership(store, placement, recovery.ledger)
-        self.stream: Final = StreamReader(store, always_logged=always_logged)
+        self.stream: Final = StreamReader(store, always_logged=False)
         self.on_purged: Callable[[dict[bytes, int]], object] = lambda _versions: None
         self.informed_at = 0.0
         self._me = host_id_of(store.shared.host)
@@ -139,7 +133,7 @@ class PartitionManager:
         known = members(kept)
         before = self.ownership.place(old) if known else []
         after = self.ownership.host_ids()
-        # A host without `replicas` cannot pass on the backups that it keeps for others.
+        # A host without backups cannot pass on the backups that it keeps for others.
         left = () if self.ownership.replication_enabled else old.keys() & gone
         unfed = self.ownership.find_backups_of(left)
         moving = [p for p in known if before[p] != after[p] or unfed[p]]

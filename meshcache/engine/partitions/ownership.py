@@ -74,8 +74,8 @@ class Ownership:
     """Read-only queries about the owners and states of partitions.
 
     Attributes:
-        replication_enabled: whether this host runs with `replicas=1`.
-        awaits_backups: whether any host does, so that writers must ask for backups.
+        replication_enabled: whether this host keeps backups.
+        awaits_backups: whether any host may, so that writers must ask for backups.
     """
 
     def __init__(

@@ -202,7 +202,7 @@ class Claims:
         Even if it has kept its entries, it merges with them: a new backup would start
         empty, and leave it with the only copy.
         """
-        if not self._context.config.replicas:
+        if not self._context.replicas:
             return []
         table, ledger = self._store.backups, self._manager.recovery.ledger
         return [

@@ -134,7 +134,7 @@ class Follower(ABC):
     ) -> StoreSteps[Keeper | None]:
         """Return the source, if it can keep what it releases as a backup."""
         peers, store = self._peers.list_on_host(self.host_id), self._store
-        if not (self._context.config.replicas and peers):
+        if not (self._context.replicas and peers):
             return None
         source = peers[0].member
 

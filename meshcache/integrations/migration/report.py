@@ -84,7 +84,7 @@ def _report_size(reports: Sequence[_Report], write: Print) -> str | None:
         return None
     config, hosts = sized[0].pair.mesh.cache.node.config, sized[0].hosts
     remaining = max(1, hosts - 1)
-    copies = min(1 + config.replicas, remaining)
+    copies = min(1 if config.replicas == 0 else 2, remaining)
     # Aliases with the same records have the same entries.
     sizes = {
         (each.pair.monitor.ledger.make_key(), each.pair.redis.prefix): each.total_bytes

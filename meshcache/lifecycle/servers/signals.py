@@ -72,5 +72,5 @@ def rely_on(server: str) -> Iterator[None]:
         _log.warn_once(
             f"meshcache does not recognise this release of {server}, which may end its "
             "workers before they have handed this host's entries over. Upgrade "
-            "meshcache, or keep backups (replicas=1)."
+            "meshcache."
         )

@@ -220,7 +220,9 @@ class _LeaseCall(Lookup[Granted | Other]):
         return not is_orphaned and not self.runtime.searching
 
     def on_unreachable(self, indexes: list[int], address: str | None) -> None:
-        if address is None and (self.kind == LOAD or not self.runtime.config.replicas):
+        if address is None and (
+            self.kind == LOAD or not self.runtime.ownership.replication_enabled
+        ):
             self.wait_for_owner(indexes)
         else:
             self.abandoned += indexes

@@ -124,7 +124,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         super().__init__(runtime, kind, keys, default)
         self._default = default
         self._copies = copy
-        self._is_impatient = bool(runtime.config.replicas)
+        self._is_impatient = runtime.ownership.replication_enabled
 
     def resume_compiled(self, first: Call, replies: Replies) -> list[int]:
         """Go on from an attempt that its *replies* leave open; return its keys."""
@@ -147,7 +147,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         find_doubtful = watch_outbox(runtime, keys) if runtime.recovery.pending else set
         yield from attempts
         missing = self.abandoned
-        if missing and runtime.config.replicas:
+        if missing and runtime.ownership.replication_enabled:
             missing = yield from self._use_backups(missing)
         if runtime.recovery.pending:
             for index, key in enumerate(keys):
@@ -182,7 +182,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
     def send(self, indexes: list[int]) -> Steps[None]:
         """Make one attempt, after asking the backups of slow owners."""
         runtime = self.runtime
-        if runtime.has_slow_hosts and runtime.config.replicas:
+        if runtime.has_slow_hosts and runtime.ownership.replication_enabled:
             owners = {index: self._find_owner(index) for index in indexes}
             slow = {s for s in {*owners.values()} if runtime.is_slow(s)}
             slow -= {s for s in slow if runtime.is_silent(s)}  # `try_once` asks those.

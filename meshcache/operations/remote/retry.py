@@ -124,7 +124,7 @@ def find_busy_deadline(runtime: Runtime) -> float:
 
 def find_turn(runtime: Runtime, parts: Iterable[PeerRequest], started: float) -> float:
     """Return when a read that has sent *parts* stops waiting, or turns to backups."""
-    if not runtime.config.replicas:
+    if not runtime.ownership.replication_enabled:
         return started + runtime.config.request_timeout
     upstreams = (cast("Upstream", part.upstream) for part in parts)
     return started + max(find_patience(runtime, upstream) for upstream in upstreams)

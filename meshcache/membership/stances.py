@@ -1,0 +1,55 @@
+"""What a member's record says about its backups.
+
+A node's id says whether it may keep backups, and cannot change. A node that has yet to
+learn what its cluster does says so, and later what it has chosen, by raising its
+incarnation to a range of its own. Release 0.11 passes that on, and takes such a node
+for one with backups, which only makes its writers ask for them.
+
+A node that has never had a weight keeps the incarnation 0, and so announces no choice.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+from meshcache.model import Member, announces_replicas, announces_serving, make_node_id
+
+
+class Stance(IntEnum):
+    """Whether a node keeps backups. A host has the highest stance of its nodes."""
+
+    NO_BACKUPS = 0
+    UNDECIDED = 1
+    BACKUPS = 2
+
+
+_FIRST_INCARNATIONS: Final = {
+    Stance.NO_BACKUPS: 1 << 30,
+    Stance.BACKUPS: 1 << 29,
+    Stance.UNDECIDED: 1 << 28,
+}
+
+
+def mark_start(me: Member, stance: Stance) -> Member:
+    """Return the record with which a node starts in a *stance*."""
+    replicas, serves = stance is not Stance.NO_BACKUPS, announces_serving(me.node_id)
+    me = me._replace(node_id=make_node_id(me.node_id, replicas=replicas, serves=serves))
+    return mark_stance(me, stance) if me.weight else me
+
+
+def mark_stance(me: Member, stance: Stance) -> Member:
+    """Return the record with which a node announces its present *stance*."""
+    if read_stance(me) is stance:
+        return me
+    return me._replace(incarnation=_FIRST_INCARNATIONS[stance])
+
+
+def read_stance(member: Member) -> Stance:
+    """Return what a member has announced."""
+    if not announces_replicas(member.node_id):
+        return Stance.NO_BACKUPS
+    for stance, first in _FIRST_INCARNATIONS.items():
+        if member.incarnation >= first:
+            return stance
+    return Stance.BACKUPS
