@@ -27,6 +27,7 @@ from meshcache.store.access import LockUnavailable
 from meshcache.store.store import StoreSteps
 
 DISCOVERY_POLL_INTERVAL: Final = 0.02
+EXCLUDED_POLL_INTERVAL: Final = 0.25
 
 RETRY_DELAY: Final = 1.0
 UNSEEN_HOST_TIMEOUT: Final = 10.0
@@ -117,7 +118,8 @@ class Hosts:
         yield 0.0
         self.reconcile()
         while not self._ownership.opened:
-            yield DISCOVERY_POLL_INTERVAL
+            is_excluded = self._joining.exclusion
+            yield EXCLUDED_POLL_INTERVAL if is_excluded else DISCOVERY_POLL_INTERVAL
             self.reconcile()
         # A sibling may have opened the store, and that notifies nobody here.
         self._context.out.append(TableChanged(self._router.table))
