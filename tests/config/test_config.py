@@ -37,9 +37,14 @@ def test_config_is_immutable():
         config.max_bytes = 1
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("", 15), ("2m", 120), ("Never", None)])
+@pytest.mark.parametrize(("text", "seconds"), [("", 0), ("2m", 120), ("Never", None)])
 def test_the_witness_timeout_can_be_unlimited(text, seconds):
     assert seconds == Config.load({"MESHCACHE_WITNESS_TIMEOUT": text}).witness_timeout
+
+
+def test_only_chosen_backups_make_the_last_host_wait_for_a_witness():
+    assert Config(replicas=1).witness_timeout == 15
+    assert Config(replicas=1, witness_timeout=0).witness_timeout == 0
 
 
 def test_every_setting_is_documented():

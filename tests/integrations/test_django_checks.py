@@ -1,4 +1,4 @@
-"""`manage.py check` warns of sessions at risk, and of settings that are not read."""
+"""`manage.py check` warns of settings that are not read."""
 
 from __future__ import annotations
 
@@ -27,36 +27,6 @@ TUNED = {"CACHES": {"default": OURS | {"TIMEOUT": 5, "OPTIONS": {"codec": "json"
 CLUSTER = {"MESHCACHE_SEEDS": "127.0.0.1:9", "MESHCACHE_SECRET": "s" * 32}
 
 
-@pytest.mark.parametrize(
-    ("settings", "variables", "is_warned"),
-    [
-        ({}, {}, True),
-        ({"CACHES": {"sessions": OURS | {"STAGE": "shadow"}}}, {}, False),
-        ({"CACHES": {"sessions": OURS | {"STAGE": "REDIS_FIRST"}}}, {}, False),
-        ({"CACHES": {"sessions": OURS | {"STAGE": "mesh-first"}}}, {}, True),
-        ({}, {"MESHCACHE_REPLICAS": "1"}, False),
-        ({}, {"MESHCACHE_SEEDS": ""}, False),
-        ({}, {"MESHCACHE_DISABLE": "1"}, False),
-        ({}, {"MESHCACHE_REPLICAS": "many"}, False),
-        ({"SESSION_CACHE_ALIAS": "default"}, {}, False),
-        ({"SESSION_CACHE_ALIAS": "missing"}, {}, False),
-        ({"SESSION_ENGINE": "django.contrib.sessions.backends.cached_db"}, {}, False),
-    ],
-)
-def test_only_sessions_at_risk_get_a_warning(
-    monkeypatch, settings, variables, is_warned
-):
-    monkeypatch.setattr(
-        django_checks, "settings", SimpleNamespace(**SETTINGS | settings)
-    )
-    monkeypatch.setattr(default._default, "node", None)
-    for name, value in (CLUSTER | variables).items():
-        monkeypatch.setenv(name, value)
-
-    assert is_warned == bool(django_checks.check_session_backups())
-    assert default._default.node is None
-
-
 @pytest.mark.processes
 def test_the_app_registers_the_check(tmp_path):
     settings = SETTINGS | {"CACHES": {"default": OURS, "sessions": OURS}}
@@ -73,7 +43,7 @@ def test_the_app_registers_the_check(tmp_path):
         check=True,
     )
 
-    assert "(meshcache.W001)" in ended.stderr
+    assert "backups" not in ended.stderr
     assert "(meshcache.W003)" in ended.stderr
 
 

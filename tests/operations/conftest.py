@@ -30,6 +30,7 @@ def away(region: Region) -> Any:
     runtime.config = replace(runtime.config, outage_timeout=0)
     runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
     other = runtime.me._replace(node_id=make_node_id(b"o" * 16), store=1)
+    runtime.ownership.awaits_backups = False  # The scripted replies name none.
     engine = runtime._engine
     table = Table((other,), [other.host_id] * PARTITIONS)
     engine.cluster.router.routes = Routes(

@@ -1,4 +1,4 @@
-"""Without the setting `replicas`, a new cluster has backups, and an old one stays so."""
+"""Without `replicas`, a new cluster has backups, and an old one stays as it is."""
 
 from __future__ import annotations
 
