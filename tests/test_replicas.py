@@ -91,8 +91,11 @@ def test_explain_names_the_backup_on_every_node(hosts, name, until):
         assert backups == list_replicas(node)
 
 
-def test_explain_names_no_backup_without_replicas_or_other_hosts(pair, make_node):
-    assert () == pair[0].explain("cache", "key").replicas
+def test_explain_names_no_backup_without_replicas_or_other_hosts(make_pair, make_node):
+    first, _ = make_pair(host_lane=False, replicas=0)
+
+    assert () == first.explain("cache", "key").replicas
+    assert () == make_node().explain("cache", "key").replicas
     assert () == make_node(replicas=1).explain("cache", "key").replicas
 
 
