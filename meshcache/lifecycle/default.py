@@ -70,6 +70,7 @@ class _Default:
         self.is_overridden = False
         self.overrides: Keywords = {}
         self.given: Keywords = {}
+        self.unread_seeds = ""
         self.loaders: dict[LoaderName, Loader] = {}
         watch_forks(self)
 
@@ -91,7 +92,12 @@ class _Default:
         if settings:
             self.has_exported = True
             export_settings(os.environ, settings | self.overrides, created.config)
+        self.check_seeds(created)
         return created
+
+    def check_seeds(self, found: Lifecycle) -> None:
+        if self.unread_seeds and not (found.config.seeds or self.overrides):
+            found.exclude(self.unread_seeds)
 
     def ensure(self, settings: Keywords) -> Lifecycle:
         with self.lock:
@@ -256,6 +262,14 @@ def reset_after_test(
     is_private = _default.overrides and not _default.is_overridden
     if (run := testruns.Run.current) and is_private and used is _default.node:
         run.resets[cache] = reset
+
+
+def require_seeds(reason: str) -> None:
+    """Keep the default node from running without seeds, and have it say *reason*."""
+    with _default.lock:
+        _default.unread_seeds, found = reason, _default.node or _default.provisional
+    if found is not None and not _default.is_overridden:
+        _default.check_seeds(found)
 
 
 def find_config() -> Config | None:

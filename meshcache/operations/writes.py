@@ -736,11 +736,9 @@ def check_disabled(region: Region, what: str) -> bool:
 
 def report_stopped(region: Region, what: str) -> None:
     """Raise `NodeClosed`, unless the cache ignores failed writes."""
-    error = (
-        f"{what} in cache {region.name!r} failed because {region.node!r} is not "
-        "running; call start() on the node first"
-    )
-    region.report_failed_write(NodeClosed(error))
+    cause = region.node.describe_absence()
+    error = NodeClosed(f"{what} in cache {region.name!r} failed because {cause}")
+    region.report_failed_write(error)
 
 
 def _result_when_disabled(verb: Verb, item: Change) -> WriteResult:

@@ -1,4 +1,4 @@
-"""A process finds the settings that it was not given as variables, or says so."""
+"""A process finds the settings of its cluster, or does not act as a member."""
 
 from __future__ import annotations
 
@@ -75,3 +75,43 @@ def test_a_dotenv_file_that_nobody_has_loaded_is_named(run, tmp_path):
 
     assert ".env sets MESHCACHE_CLUSTER," in run(code).stderr
     assert "" == run(code, MESHCACHE_CLUSTER="shop").stderr
+
+
+TRY_ALL = """
+prices = meshcache.Cache("prices")
+print(prices.get_or_load("tea", lambda: 1), prices.get_or_load("tea", lambda: 2))
+try:
+    prices.delete("tea")
+except meshcache.NodeClosed as error:
+    print(error)
+print(meshcache.node().ready)
+"""
+DJANGO = """
+import django, meshcache
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["meshcache"], MESHCACHE_SEEDS="127.0.0.1:1")
+django.setup()
+"""
+
+
+def test_seeds_that_only_djangos_settings_have_keep_a_process_out(run):
+    pytest.importorskip("django")
+
+    loads, error, is_ready = run(DJANGO + TRY_ALL).stdout.splitlines()
+
+    assert ("1 2", "False") == (loads, is_ready)
+    assert "MESHCACHE_SEEDS" in error
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root sees other users' stores")
+def test_a_job_of_root_stays_out_of_a_cluster_that_another_user_runs(run, tmp_path):
+    job, variables = f"import meshcache\n{TRY_ALL}", {"MESHCACHE_CLUSTER": "shop"}
+    site = "import meshcache; meshcache.start().cache('prices').set('tea', 0)"
+    run(site, MESHCACHE_LINGER="600", **variables)
+    (tmp_path / "meshcache-0").rename(tmp_path / "meshcache-1000")
+
+    loads, error, is_ready = run(job, **variables).stdout.splitlines()
+
+    assert ("1 2", "False") == (loads, is_ready)
+    assert "meshcache-1000" in error
+    assert "1 1\nTrue\n" == run(job, MESHCACHE_CLUSTER="other").stdout
