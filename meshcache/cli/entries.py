@@ -16,13 +16,25 @@ from collections.abc import Iterator
 from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from itertools import filterfalse, islice
+from heapq import nlargest
+from itertools import islice
+from operator import itemgetter
 from typing import Any, Final
 
 import click
 from rich.table import Table
 
 from meshcache.cache import Cache
+from meshcache.cli.inspection import (
+    MAX_SEARCHED_KEYS,
+    StoredKey,
+    format_key,
+    measure_entries,
+    name_tags,
+    open_region,
+    scan_cache,
+    sum_by_prefix,
+)
 from meshcache.cli.options import (
     combine_options,
     join_options,
@@ -31,8 +43,9 @@ from meshcache.cli.options import (
 from meshcache.cli.output import describe_member, escape, print_records, print_table
 from meshcache.cli.session import open_data
 from meshcache.clock import monotonic
-from meshcache.codec.envelope import Kind, unwrap
-from meshcache.codec.keys import decode_key
+from meshcache.codec.envelope import Kind, tags_of, unwrap
+from meshcache.codec.keys import decode_key, encode_key
+from meshcache.codec.msgpacked import decode_without_classes
 from meshcache.config import Config
 from meshcache.config.units import seconds
 from meshcache.errors import KeyRefused, PeerUnavailable, SerializationError
@@ -46,26 +59,23 @@ from meshcache.hashing import (
 from meshcache.host.lingering import find_lingering
 from meshcache.host.stores import remove_idle_stores
 from meshcache.lifecycle.stores import store_path
+from meshcache.memoized.scopes import split_scope
 from meshcache.model import UNSET
 from meshcache.nodes import Node
 from meshcache.operations import invalidations, writes
-from meshcache.operations.entry import find_stored
-from meshcache.operations.listing import scan_keys
+from meshcache.operations.entry import EncodedKey, find_stored, locate_stored
 from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.operations.ttl import Ttl
 from meshcache.redaction import redact_hash
 from meshcache.runtime.metrics.figures import is_in_use, shorten_name
-from meshcache.runtime.runtime import Runtime
-from meshcache.store.listing import ALL_KEYS
 from meshcache.transport.keys import ClusterKey
 
 _DJANGO_CACHE: Final = "django"
 """The name of a Django cache that has no LOCATION, whatever its alias."""
-_MAX_SEARCHED_KEYS: Final = 100_000
 _HOT_KEY_SAMPLES: Final = 10
-_HOT_KEYS_SHOWN: Final = 20
+_TOP_SHOWN: Final = 20
 
 _literal_option = click.option(
     "--literal",
@@ -79,6 +89,11 @@ _codec_option = click.option(
     default="msgpack",
     show_default=True,
     help="The application's codec for this cache; entries do not record it.",
+)
+_scope_option = click.option(
+    "--scope",
+    metavar="SCOPE",
+    help="The scope of a memoized call, as `keys` prints it, if several are stored.",
 )
 _key_arguments = combine_options(
     click.argument("cache"), click.argument("key"), _literal_option, join_options
@@ -112,39 +127,11 @@ def _parse_hash(
     return text and text.removeprefix("#").lower()
 
 
-def _open_region(
-    node: Node, name: str, codec: str = "msgpack"
-) -> tuple[Region, Runtime]:
-    cache, _, function = name.partition("|")
-    region = Cache(cache, node=node, codec=codec).region
-    if function:
-        region = region.create_subregion(function)
-    runtime = region.attached()
-    assert runtime is not None
-    return region, runtime
-
-
-def _scan(node: Node, cache: str | None) -> Iterator[tuple[str, bytes]]:
-    """Yield (name, encoded key) for a cache and its functions, or for all caches."""
-    _, runtime = _open_region(node, cache or "default")
-    seen: set[bytes] = set()  # A backup lists its keys too.
-    for prefix in (f"{cache}\0", f"{cache}|") if cache else (ALL_KEYS.decode(),):
-        cursor = None
-        while cursor != 0:
-            cursor, page = run(
-                runtime, scan_keys(runtime, prefix.encode(), cursor or 0)
-            )
-            for stored in filterfalse(seen.__contains__, page):
-                seen.add(stored)
-                name, _, key = strip_variant(stored).partition(b"\0")
-                yield name.decode(errors="replace"), key
-
-
 def _add_version(node: Node, cache: str) -> str:
     """Complete `cache|function` with its stored version; leave other names alone."""
     if cache.count("|") != 1:
         return cache
-    names = sorted({name for name, _ in _scan(node, cache)})
+    names = sorted({key.cache for key in scan_cache(node, cache)})
     if len(names) > 1:
         raise click.ClickException(
             f"several versions of {cache!r} are stored; name one of "
@@ -153,11 +140,23 @@ def _add_version(node: Node, cache: str) -> str:
     return names[0] if names else cache
 
 
-def _format_key(encoded: bytes) -> str:
-    try:
-        return repr(decode_key(encoded))
-    except KeyRefused:  # It contains one of the application's classes.
-        return f"<encoded {encoded!r}>"
+def _add_scope(
+    node: Node, cache: str, key: object, scope: str | None
+) -> tuple[object, str | None]:
+    """Return the key of a call in *scope*, or else in its only one; and that scope."""
+    call, scopes = encode_key(key), dict[str | None, object]()
+    for stored in scan_cache(node, cache) if "|" in cache or scope else ():
+        if stored.cache == cache and split_scope(stored.encoded)[0] == call:
+            scopes[stored.describe().get("scope")] = EncodedKey(stored.encoded)
+    for wanted in scope, repr(scope):
+        if wanted in scopes and (scope or len(scopes) == 1):
+            return scopes[wanted] if scope else key, wanted
+    if scope or len(scopes) > 1:
+        listed = ", ".join(sorted(filter(None, scopes))[:_TOP_SHOWN]) or "none"
+        raise click.ClickException(
+            f"pass one of the scopes that have this key as --scope: {escape(listed)}"
+        )
+    return next(((stored, name) for name, stored in scopes.items()), (key, None))
 
 
 def _matches_key(shown: str, pattern: str) -> bool:
@@ -190,9 +189,17 @@ def _matches_key(shown: str, pattern: str) -> bool:
     help="List the keys that are read most, from a second's sample of the near caches.",
 )
 @click.option("--locks", is_flag=True, help="List the locks that are held.")
+@click.option(
+    "--largest", is_flag=True, help="List the largest entries. This reads them all."
+)
+@click.option(
+    "--by-prefix",
+    is_flag=True,
+    help="Add up the entries and bytes of keys that begin alike. This reads them all.",
+)
 @join_options
 @json_option
-def keys(
+def keys(  # noqa: PLR0913 - one for each option
     *,
     cache: str | None,
     match: str,
@@ -200,16 +207,20 @@ def keys(
     limit: int | None,
     hottest: bool,
     locks: bool,
+    largest: bool,
+    by_prefix: bool,
     as_json: bool,
     **options: Any,
 ) -> None:
     """List the keys of CACHE and its memoized functions, or of all caches.
 
-    Each line has a cache name and a key, as get, delete and explain take them with
-    --literal.
+    Each line has a cache name, a key and any scope, as get, delete and explain take
+    them with --literal.
     """
-    if hottest + locks + bool(digest) > 1:
-        raise click.UsageError("choose one of --hottest, --locks and --hash")
+    if hottest + locks + largest + by_prefix + bool(digest) > 1:
+        raise click.UsageError(
+            "choose one of --hottest, --locks, --largest, --by-prefix and --hash"
+        )
     with open_data(**options) as node:
         if hottest or locks:
             records = [
@@ -218,28 +229,40 @@ def keys(
                 if (not cache or f"{record['cache']}|".startswith(f"{cache}|"))
                 and _matches_key(record["key"], match)
             ]
-            limit = limit or (_HOT_KEYS_SHOWN if hottest else None)
+            limit = limit or (_TOP_SHOWN if hottest else None)
             if_empty = "No near cache was read." if hottest else "No lock is held."
             print_records(records[:limit], if_empty, as_json=as_json)
             return
-        stored = _find_hash(node, cache, digest) if digest else _scan(node, cache)
-        found = ((name, _format_key(key)) for name, key in stored)
-        rows = islice((row for row in found if _matches_key(row[1], match)), limit)
-        if as_json:
-            click.echo(json.dumps([{"cache": name, "key": key} for name, key in rows]))
+        stored = _find_hash(node, cache, digest) if digest else scan_cache(node, cache)
+        found = (key for key in stored if _matches_key(key.describe()["key"], match))
+        if largest or by_prefix:
+            sizes, limit = measure_entries(node, found), limit or _TOP_SHOWN
+            if by_prefix:
+                records = sum_by_prefix(sizes)[:limit]
+            else:
+                top = nlargest(limit, sizes, key=itemgetter(1))
+                records = [_describe_size(key, size) for key, size in top]
+            print_records(records, "No key is stored.", as_json=as_json)
+        elif as_json:
+            click.echo(json.dumps([key.describe() for key in islice(found, limit)]))
         else:
-            for row in rows:
-                click.echo("\t".join(map(escape, row)))
+            for key in islice(found, limit):
+                click.echo("\t".join(map(escape, key.describe().values())))
 
 
-def _find_hash(node: Node, cache: str | None, digest: str) -> list[tuple[str, bytes]]:
+def _describe_size(key: StoredKey, size: int) -> dict[str, Any]:
+    fields = key.describe()
+    return {"bytes": size, **fields, "scope": fields.get("scope")}
+
+
+def _find_hash(node: Node, cache: str | None, digest: str) -> list[StoredKey]:
     """Return the stored key with this hash, by the current or an accepted secret."""
     cluster_key = ClusterKey(node.config)
     secrets = {cluster_key.redaction_key, *filter(None, cluster_key.keyring.keys)}
-    for name, key in _scan(node, cache):
-        hashed = key_hash(name.encode() + b"\0" + key)
+    for key in scan_cache(node, cache):
+        hashed = key_hash(strip_variant(key.full))
         if any(redact_hash(hashed, secret) == digest for secret in secrets):
-            return [(name, key)]
+            return [key]
     raise click.ClickException(
         f"no stored key has the hash {digest}; it may have expired or never been "
         "stored. To see such keys, call meshcache.show_keys() in the application"
@@ -259,11 +282,11 @@ def _sample_hot_keys(node: Node) -> Iterator[dict[str, Any]]:
 
 def _list_locks(node: Node) -> Iterator[dict[str, Any]]:
     locks = Cache(LOCK_CACHE, node=node, near_ttl=0)
-    for _, encoded in sorted(_scan(node, LOCK_CACHE)):
+    for encoded in sorted(key.encoded for key in scan_cache(node, LOCK_CACHE)):
         try:
             key: Any = decode_key(encoded)
         except KeyRefused:  # Its name contains one of the application's classes.
-            cache, shown, age, ttl = None, _format_key(encoded), None, None
+            cache, shown, age, ttl = None, format_key(encoded), None, None
         else:
             if (entry := locks.get_entry(key)) is None:
                 continue
@@ -281,7 +304,7 @@ def _describe_unknown(node: Node, cache: str) -> str | None:
         if is_in_use(counts)
         for each in (name, split_region(name)[0])
     }
-    if shorten_name(cache) in known or any(_scan(node, cache)):
+    if shorten_name(cache) in known or any(scan_cache(node, cache)):
         return None
     close = get_close_matches(cache, known, 1)
     advice = f"did you mean {close[0]!r}? " if close else ""
@@ -333,7 +356,7 @@ def clear(
             exact = cache if cache and not function and cache.count("|") != 1 else None
             names = sorted({exact} if exact else _find_names(node, cache, function))
             for name in names:
-                region, runtime = _open_region(node, name)
+                region, runtime = open_region(node, name)
                 run(runtime, invalidations.clear(region, runtime))
             done = [f"cleared {name!r}" for name in names]
     if unknown:
@@ -348,7 +371,7 @@ def clear(
 
 
 def _find_names(node: Node, cache: str | None, function: str | None) -> set[str]:
-    names = {name for name, _ in _scan(node, cache)}
+    names = {key.cache for key in scan_cache(node, cache)}
     if function:
         # The module, and the class of a method, are optional.
         pattern = re.compile(rf"\|([^|]*[:.])?{re.escape(function)}\|")
@@ -358,33 +381,50 @@ def _find_names(node: Node, cache: str | None, function: str | None) -> set[str]
 
 @click.command()
 @_key_arguments
+@_scope_option
 @json_option
 def explain(
-    *, cache: str, key: str, literal: bool, as_json: bool, **options: Any
+    *,
+    cache: str,
+    key: str,
+    literal: bool,
+    scope: str | None,
+    as_json: bool,
+    **options: Any,
 ) -> None:
-    """Show the owner, tier, age and TTL of KEY in CACHE.
+    """Show where KEY of CACHE is stored, its age, and what would invalidate it.
 
     A key that is not stored has the tier "fill": a read would have to load it.
-    Only the owner's host knows all hosts that have copies.
+    Only the owner's host knows all hosts that have copies. A tag is shown as its hash
+    unless a process of this host has used it lately.
     """
     parsed = _parse_argument(key, literal=literal)
     with open_data(**options) as node:
         cache = _add_version(node, cache)
-        found = node.explain(cache, parsed)
+        stored, scope = _add_scope(node, cache, parsed, scope)
+        found = node.explain(cache, stored)
         if not found.bytes:
             _confirm_miss(node)
             if advice := _advise_on_django(node, cache, parsed):
                 click.echo(f"Note: {advice}.", err=True)
+            elif unknown := _describe_unknown(node, cache):
+                raise click.ClickException(unknown)
+        _, runtime = open_region(node, cache)
+        got = run(runtime, find_stored(runtime, cache, stored))
+        tags, calls = name_tags(node, tags_of(got.value) if got else ())
     fields: dict[str, Any] = found._asdict() | {
         "key": repr(parsed),
         "owner": describe_member(found.owner),
+        "replicas": [describe_member(replica) for replica in found.replicas],
+        "copies": [describe_member(holder) for holder in found.copies],
+        "scope": scope,
+        "tags": tags,
+        "calls": calls,
     }
-    fields["replicas"] = [describe_member(replica) for replica in found.replicas]
-    fields["copies"] = [describe_member(holder) for holder in found.copies]
     if as_json:
         click.echo(json.dumps(fields))
         return
-    for name in ("replicas", "copies"):
+    for name in ("replicas", "copies", "tags", "calls"):
         fields[name] = "; ".join(fields[name]) or None
     for name in ("age", "ttl"):
         fields[name] = None if fields[name] is None else f"{fields[name]:.1f} s"
@@ -393,12 +433,12 @@ def explain(
 
 def _find_django_key(node: Node, cache: str, key: str) -> str | None:
     """Return *key* as Django has stored it, with its prefix and version."""
-    _, runtime = _open_region(node, cache)
+    _, runtime = open_region(node, cache)
     if run(runtime, find_stored(runtime, cache, f":1:{key}")):
         return f":1:{key}"
     pattern = re.compile(rf"s(.*:-?\d+:{re.escape(key)})", re.DOTALL)
-    for _, encoded in islice(_scan(node, cache), _MAX_SEARCHED_KEYS):
-        if found := pattern.fullmatch(encoded.decode(errors="replace")):
+    for stored in islice(scan_cache(node, cache), MAX_SEARCHED_KEYS):
+        if found := pattern.fullmatch(stored.encoded.decode(errors="replace")):
             return found[1]
     return None
 
@@ -412,7 +452,7 @@ def _advise_on_django(node: Node, cache: str, key: object) -> str | None:
             if stored := _find_django_key(node, name, key):
                 arguments = escape(shlex.join([name, stored]))
                 return f"for Django's key of that name, pass `{arguments}`"
-        if cache in {"default", _DJANGO_CACHE} and any(_scan(node, _DJANGO_CACHE)):
+        if cache in {"default", _DJANGO_CACHE} and any(scan_cache(node, _DJANGO_CACHE)):
             return (
                 f"Django's cache is named {_DJANGO_CACHE!r} unless it has a LOCATION, "
                 "and its keys have the form KEY_PREFIX:VERSION:KEY, as in :1:price"
@@ -455,18 +495,29 @@ def _confirm_miss(node: Node) -> None:
 
 @click.command()
 @_key_arguments
+@_scope_option
 @_codec_option
-def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> None:
+def get(
+    *,
+    cache: str,
+    key: str,
+    literal: bool,
+    scope: str | None,
+    codec: str,
+    **options: Any,
+) -> None:
     """Print the value of KEY in CACHE; exit with 1 if there is none.
 
-    A value that cannot be decoded, such as a pickle, is printed as its stored bytes.
+    An instance of the application's classes is printed with its fields. A value that
+    cannot be decoded, such as a pickle, is printed as its stored bytes.
     """
     parsed = _parse_argument(key, literal=literal)
     where = f"under key {parsed!r} in {cache!r}"
     with open_data(**options) as node:
         cache = _add_version(node, cache)
-        region, runtime = _open_region(node, cache, codec)
-        got = run(runtime, find_stored(runtime, cache, parsed))
+        region, runtime = open_region(node, cache, codec)
+        stored, _ = _add_scope(node, cache, parsed, scope)
+        got = run(runtime, find_stored(runtime, cache, stored))
         if got is None:
             _confirm_miss(node)
             raise click.ClickException(_describe_missing(node, cache, parsed))
@@ -481,7 +532,7 @@ def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> N
             "`meshcache delete` removes it"
         )
     try:
-        value = region.codec.decode(envelope.body)
+        value = _decode_value(region, envelope.body)
     except SerializationError:
         click.echo(
             f"The {codec} codec cannot decode this value, so its bytes are shown. "
@@ -491,6 +542,15 @@ def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> N
         value = envelope.body
     text = value if isinstance(value, str) and not literal else repr(value)
     click.echo(escape(text, keep="\n\t"))
+
+
+def _decode_value(region: Region, body: bytes) -> object:
+    try:
+        return region.codec.decode(body)
+    except SerializationError:
+        if region.codec.name != "msgpack":
+            raise
+        return decode_without_classes(body)
 
 
 @click.command("set")
@@ -534,7 +594,16 @@ def set_(
     is_flag=True,
     help="Release the lock named KEY instead, although its holder may still run.",
 )
-def delete(*, cache: str, key: str, literal: bool, lock: bool, **options: Any) -> None:
+@_scope_option
+def delete(
+    *,
+    cache: str,
+    key: str,
+    literal: bool,
+    lock: bool,
+    scope: str | None,
+    **options: Any,
+) -> None:
     """Delete KEY from CACHE; exit with 1 if it was not stored."""
     parsed = _parse_argument(key, literal=literal)
     with open_data(**options) as node:
@@ -542,9 +611,10 @@ def delete(*, cache: str, key: str, literal: bool, lock: bool, **options: Any) -
             _release_lock(node, cache, parsed)
             return
         cache = _add_version(node, cache)
-        region, runtime = _open_region(node, cache)
-        stored = run(runtime, find_stored(runtime, cache, parsed))
-        full_keys = [region.locate_key(runtime, parsed)[0]]
+        region, runtime = open_region(node, cache)
+        scoped, _ = _add_scope(node, cache, parsed, scope)
+        stored = run(runtime, find_stored(runtime, cache, scoped))
+        full_keys = [region.checked_key(runtime, locate_stored(cache, scoped)[0])[0]]
         if "|" in cache:  # Deleting any variant of a call deletes all of them.
             full_keys.append(VARIANT.ljust(VARIANT_BYTES, b"\0") + full_keys[0])
         deleted = run(runtime, writes.delete_many(region, runtime, full_keys))

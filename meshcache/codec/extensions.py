@@ -180,7 +180,6 @@ def decode_scalar(code: int, data: bytes) -> object:
     return _SCALARS[code](data)
 
 
-@final
 class Marks:
     """Turns lists that start with a mark into tuples, sets and registered types.
 

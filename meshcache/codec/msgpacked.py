@@ -123,6 +123,46 @@ class MsgpackCodec:
             ) from error
 
 
+class _Instance(NamedTuple):
+    """What is stored of an instance of a class that this process lacks."""
+
+    name: str
+    payload: Any
+
+    def __repr__(self) -> str:
+        match self.payload:
+            case [dict(fields), None | set(), None | dict(), None | dict()]:
+                fields = fields | (self.payload[2] or {})  # A pydantic model.
+            case dict(fields) | (dict(fields), dict()) if all(
+                type(name) is str for name in fields
+            ):
+                pass
+            case _:
+                return f"{self.name}({self.payload!r})"
+        return f"{self.name}({', '.join(f'{k}={v!r}' for k, v in fields.items())})"
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+
+@final
+class _ForeignMarks(Marks):
+    def _decode_object(self, items: list[Any]) -> object:
+        return _Instance(*items[1:])
+
+
+def decode_without_classes(data: bytes) -> object:
+    """Decode a value for display, with a stand-in for each registered class.
+
+    Raises:
+        SerializationError: the data is malformed.
+    """
+    try:
+        return _unpack(data, _ForeignMarks(Extensions(None)))
+    except Exception as error:
+        raise make_decode_error(MsgpackCodec.name, error, "") from error
+
+
 def _decode(
     known: Extensions, data: bytes, start: int = 0, _owned: object = None
 ) -> object:

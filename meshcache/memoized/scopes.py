@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from meshcache.codec.keys import Detailed, encode_key, join_elements
+from meshcache.codec.keys import Detailed, encode_key, join_elements, split_elements
 from meshcache.interrupts import is_interrupt
 from meshcache.model import UNSET
 from meshcache.operations.lookups import PLAIN_TYPES
@@ -45,6 +45,15 @@ class Scope(NamedTuple):
 
 
 _NO_VALUE: Final = b"#"
+
+
+def split_scope(encoded: bytes) -> tuple[bytes, bytes | None]:
+    """Return the encoded call and scope of a stored key; None if it has no scope."""
+    if encoded.startswith(_SCOPED):
+        match split_elements(encoded.removeprefix(_SCOPED)):
+            case call, scope:
+                return call, scope
+    return encoded, None
 
 
 def set_default_reader(read: Callable[[], object] | None) -> None:

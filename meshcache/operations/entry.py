@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import read_metadata
 from meshcache.codec.keys import full_key
-from meshcache.hashing import strip_variant
+from meshcache.hashing import key_hash, strip_variant
 from meshcache.model import Member
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.reads import look_up
@@ -40,6 +40,20 @@ class CacheEntry(NamedTuple):
     ttl: float | None
     version: int
     owner: Member | None
+
+
+class EncodedKey(NamedTuple):
+    """A key as it is stored within its cache, for one that cannot be built."""
+
+    encoded: bytes
+
+
+def locate_stored(name: str, key: object) -> tuple[bytes, int]:
+    """Return the full key and hash of *key* in the cache or function *name*."""
+    prefix = name.encode() + b"\0"
+    if type(key) is EncodedKey:
+        return prefix + key.encoded, key_hash(prefix + key.encoded)
+    return full_key(prefix, key)
 
 
 def read_entry(
@@ -79,7 +93,7 @@ def find_stored(
 
     Unless *ask_owner*, this host's copy is used. No copy is made.
     """
-    wanted, hashed = full_key(name.encode() + b"\0", key)
+    wanted, hashed = locate_stored(name, key)
     candidates, cursor = {wanted}, None
     while "|" in name and cursor != 0:
         cursor, page = yield from scan_keys(runtime, wanted, cursor or 0)

@@ -35,7 +35,7 @@ class UnstoredStreak:
         if self.is_watching and self._length >= MIN_LENGTH:
             self.is_watching = False
             counts = self._counters.as_dict()
-            if not any(counts[name] for name in ("near", "host", "peer", "unstored")):
+            if not any(counts[name] for name in ("near", "host", "peer")):
                 _log.warning(
                     "the last %d results of %s were not cached, the latest because %s",
                     MIN_LENGTH,

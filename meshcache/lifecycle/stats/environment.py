@@ -13,6 +13,7 @@ from meshcache.config import Config
 from meshcache.config.capacity import DefaultSize
 from meshcache.forks import delay_forks
 from meshcache.host.memory import read_free_memory
+from meshcache.runtime.metrics.tags import list_requested_tags
 from meshcache.transport.identity import create_compiled_context
 from meshcache.transport.keys import ClusterKey
 
@@ -40,6 +41,7 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
         "private_fallback": wants_shared and store is None,
         "capacity": capacity,
         "max_bytes": 0 if isinstance(size, DefaultSize) or config.observer else size,
+        "tags": list_requested_tags(store),
         "time": application_time_ns() / 1e9,
     }
 

@@ -556,6 +556,7 @@ class _BatchLoad:
         if not (strays := _find_strays(keys, loaded)):
             return loaded
         self.strays |= strays
+        self.region.counters.add("unstored", len(strays))
         self.region.streak.extend(
             "the dict that it returned has other keys than it was given; check that "
             "they have the same type and spelling"

@@ -21,6 +21,7 @@ from meshcache.codec.envelope import tag_hash
 from meshcache.codec.families import ADDED_TAGS, MAX_CALLS, fold_families
 from meshcache.errors import ConfigError, ValueTooLarge
 from meshcache.hashing import split_region
+from meshcache.runtime.metrics.tags import remember_tag
 from meshcache.wire.fields import MAX_TAGS
 
 MAX_DEPTH: Final = 1000
@@ -88,9 +89,10 @@ def tag(*tags: str) -> None:
             raise ConfigError(f"tag({name!r}): a tag must be a non-empty string")
     scope = current_load.get()
     if scope is not None and scope.open:
-        inherit_tags(tag_hash(scope.cache, name) for name in tags)
+        inherit_tags(remember_tag(tag_hash(scope.cache, n), n) for n in tags)
         if tags and split_region(scope.cache)[0] != DEFAULT_CACHE:
-            inherit_tags((ADDED_TAGS.whole, *map(make_added_tag, tags)))
+            added = map(remember_tag, map(make_added_tag, tags), tags)
+            inherit_tags((ADDED_TAGS.whole, *added))
 
 
 def make_added_tag(name: str) -> int:

@@ -41,7 +41,8 @@ class Outcomes(Counters):
         "return the default, but do not count as misses"
     )
     unstored: int = counter(
-        "loaded values that were too large to store, or that the codec rejected"
+        "loaded values that could not be stored, as when they were too large, had read "
+        "uncommitted rows, or were invalidated during their load"
     )
     undecodable: int = counter(
         "failures to decode a stored value, which is then a miss"
