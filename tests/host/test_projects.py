@@ -187,32 +187,22 @@ def run_python(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_script_that_imports_the_application_may_open_its_cache(run_python, tmp_path):
+@pytest.mark.parametrize("is_job_first", [False, True])
+def test_a_script_that_imports_the_application_may_open_its_cache(
+    run_python, tmp_path, is_job_first
+):
     shop, jobs = tmp_path / "shop", tmp_path / "jobs"
     shop.mkdir(), jobs.mkdir()
-    opening = "import meshcache; cache = meshcache.Cache('users'); "
+    counting = "import meshcache; print(meshcache.Cache('users').incr(7))"
     (shop / "models.py").touch()
-    (shop / "app.py").write_text(f"{opening}cache.set(7, 'Ada')")
+    (shop / "main.py").write_text(counting)
     imports = f"import sys; sys.path.append({str(shop)!r}); import models"
-    (jobs / "job.py").write_text(f"{imports}; {opening}print(cache.get(7))")
-    run_python(shop, "app.py")
+    (jobs / "main.py").write_text(f"{imports}; {counting}")
+    first, second = (jobs, shop) if is_job_first else (shop, jobs)
 
-    assert "Ada\n" == run_python(jobs, "job.py")
-    assert "Ada\n" == run_python(jobs, "-c", f"{opening}print(cache.get(7))")
-
-
-@pytest.mark.slow
-def test_such_a_script_may_also_run_before_the_application(run_python, tmp_path):
-    shop, jobs = tmp_path / "shop", tmp_path / "jobs"
-    shop.mkdir(), jobs.mkdir()
-    opening = "import meshcache; cache = meshcache.Cache('users'); "
-    (shop / "models.py").touch()
-    (shop / "app.py").write_text(f"{opening}print(cache.get(7))")
-    imports = f"import sys; sys.path.append({str(shop)!r}); import models"
-    (jobs / "job.py").write_text(f"{imports}; {opening}cache.set(7, 'Ada')")
-    run_python(jobs, "job.py")
-
-    assert "Ada\n" == run_python(shop, "app.py")
+    assert "1\n" == run_python(first, "main.py")
+    assert "2\n" == run_python(second, "main.py")
+    assert "3\n" == run_python(jobs, "-c", counting)
 
 
 SETTINGS = """
