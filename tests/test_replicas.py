@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 from time import monotonic
+from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
 
 from meshcache.cli import main
+from meshcache.engine.replication.abandoned import AbandonedBackups
+from meshcache.hashing import PARTITIONS
+from meshcache.store.partitions import State
 
 pytestmark = pytest.mark.slow
 
@@ -97,6 +101,31 @@ def test_explain_names_no_backup_without_replicas_or_other_hosts(make_pair, make
     assert () == first.explain("cache", "key").replicas
     assert () == make_node().explain("cache", "key").replicas
     assert () == make_node(replicas=1).explain("cache", "key").replicas
+
+
+@pytest.mark.parametrize("unused", ["_withdraw", "_check_host"])
+def test_either_host_ends_the_backups_that_a_reload_turns_off(
+    make_node, tmp_path, until, monkeypatch, unused
+):
+    """A killed worker withdraws nothing, and a host of 0.11 checks nothing."""
+
+    def start(host, **settings):
+        (tmp_path / host).mkdir(0o700, exist_ok=True)
+        return make_node(runtime_dir=tmp_path / host, secret=secret, **settings)
+
+    def has_backups():
+        return State.BACKUP in map(shared.get_state, range(PARTITIONS))
+
+    monkeypatch.setattr(AbandonedBackups, unused, lambda *_: None)
+    secret = uuid4().hex
+    holder = start("holder")
+    old, shared = start("owner", seeds=holder.me.address), holder._runtime.store.shared
+    until(lambda: has_backups() and holder.settled and old.settled, 30)
+    start("owner", seeds=holder.me.address, replicas=0).wait_ready(peers=2, timeout=30)
+
+    old.stop()
+
+    until(lambda: not has_backups(), 30)
 
 
 def test_the_command_names_the_backup_without_being_told_of_replicas(

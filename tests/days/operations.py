@@ -79,7 +79,7 @@ class Site:
         settings = {
             "CLUSTER": "shop",
             "MAX_BYTES": self.config.max_bytes,
-            "REPLICAS": str(self.centre.setup.replicas),
+            "REPLICAS": "" if self.centre.setup.replicas else "0",
             "PRESET": self.config.secret and "lan",
             "SECRET": self.config.secret,
             # The lab has no default route to take the address from.

@@ -15,6 +15,7 @@ from typing import Final, final
 
 from meshcache.engine.cluster.calls import Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.router import MEETING_SECONDS
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
@@ -31,24 +32,30 @@ RETRY_DELAY: Final = 0.25
 
 @final
 class AbandonedBackups:
-    """Both sides of ending a host's backups. Confined to the I/O thread."""
+    """Both sides of ending a host's backups. Confined to the I/O thread.
+
+    Attributes:
+        unanswered: how many hosts have yet to confirm that this node has withdrawn its
+            backups. Its sockets drop what they have not sent when they close.
+    """
 
     def __init__(
         self, context: Context, manager: PartitionManager, cluster: Cluster
     ) -> None:
         self._context = context
         self._manager = manager
-        self._table = manager.store.backups
+        self._store = manager.store
         self._peers = cluster.peers
         self._calls = cluster.calls
         self._watched: set[int] = set()
+        self.unanswered = 0
         cluster.member_changed.connect(self._check_host)
         cluster.member_gone.connect(self._withdraw)
 
     def _check_host(self, member: Member) -> None:
         is_left = member.state or read_stance(member) is Stance.NO_BACKUPS
         if is_left and member.store not in self._watched:
-            row = self._table.find_row(member.store)
+            row = self._store.backups.find_row(member.store)
             if row is not None and row.term:
                 self._watched.add(member.store)
                 self._context.run(self._watch(member.store))
@@ -97,6 +104,11 @@ class AbandonedBackups:
             fresh=pack([]),
             sent_at=max(int(context.now * 1e6), 1),
         )
-        for store in sorted({store for store, _ in self._table.list_backups()}):
+        for store in sorted({store for store, _ in self._store.backups.list_backups()}):
             if peer := self._peers.choose(host_id_of(store)):
-                context.run(self._calls.ask(peer, request, avoided_too=True))
+                context.run(self._tell(peer, request))
+
+    def _tell(self, peer: Peer, request: partial[AssignBackups]) -> Task[None]:
+        self.unanswered += 1
+        yield from self._calls.ask(peer, request, avoided_too=True, may_be_slow=True)
+        self.unanswered -= 1
