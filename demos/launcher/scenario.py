@@ -190,7 +190,7 @@ class Scenario:
             return True
         if not self._fleet.wait(self._has_backups, CONVERGE_S):
             return False
-        self._timeline.log_event("every key has a backup on another host (replicas=1)")
+        self._timeline.log_event("every key has a backup on another host")
         host, loads = self._hosts - 1, self._fleet.loaded.total()
         victims = [w for w in self._fleet.living if w.slot % self._hosts == host]
         before = self._owners()

@@ -96,7 +96,6 @@ class Worker:
             cluster=job.cluster,
             arena_dir=job.store,
             linger=0,
-            replicas=1,
             max_bytes=_MAX_BYTES,
             near_entries=_NEAR_ENTRIES,
         )
