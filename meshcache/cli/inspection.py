@@ -19,8 +19,8 @@ from meshcache.operations.listing import scan_keys
 from meshcache.operations.region import Region
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.steps import run
-from meshcache.runtime.metrics.tags import request_tags
 from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.tags import request_tags
 from meshcache.store.listing import ALL_KEYS
 
 MAX_SEARCHED_KEYS: Final = 100_000

@@ -17,7 +17,7 @@ expiries_at(const entries *self, uint64_t row)
 
 #define SESSIONS "(sessions)"
 #define STARTS_WITH(text, length, start) \
-    ((length) >= sizeof start - 1 && memcmp(text, start, sizeof start - 1) == 0)
+    ((length) >= sizeof(start) - 1 && memcmp(text, start, sizeof(start) - 1) == 0)
 
 static int
 is_reserved(const entries *self, uint64_t cache)

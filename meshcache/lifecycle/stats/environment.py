@@ -13,7 +13,7 @@ from meshcache.config import Config
 from meshcache.config.capacity import DefaultSize
 from meshcache.forks import delay_forks
 from meshcache.host.memory import read_free_memory
-from meshcache.runtime.metrics.tags import list_requested_tags
+from meshcache.runtime.tags import list_requested_tags
 from meshcache.transport.identity import create_compiled_context
 from meshcache.transport.keys import ClusterKey
 

@@ -21,7 +21,7 @@ from meshcache.codec.envelope import tag_hash
 from meshcache.codec.families import ADDED_TAGS, MAX_CALLS, fold_families
 from meshcache.errors import ConfigError, ValueTooLarge
 from meshcache.hashing import split_region
-from meshcache.runtime.metrics.tags import remember_tag
+from meshcache.runtime.tags import remember_tag
 from meshcache.wire.fields import MAX_TAGS
 
 MAX_DEPTH: Final = 1000
