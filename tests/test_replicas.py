@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from meshcache.cli import main
 from meshcache.engine.replication.abandoned import AbandonedBackups
 from meshcache.hashing import PARTITIONS
+from meshcache.runtime.metrics.replication import measure_unprotected
 from meshcache.store.partitions import State
 
 pytestmark = pytest.mark.slow
@@ -101,6 +102,18 @@ def test_explain_names_no_backup_without_replicas_or_other_hosts(make_pair, make
     assert () == first.explain("cache", "key").replicas
     assert () == make_node().explain("cache", "key").replicas
     assert () == make_node(replicas=1).explain("cache", "key").replicas
+
+
+def test_a_host_that_is_left_alone_reports_no_missing_backups(make_pair, until):
+    def measure():
+        return measure_unprotected(new.members(), new.reports())
+
+    old, new = make_pair(host_lane=False)
+    until(lambda: measure() == 0, 30)
+
+    old.stop()
+
+    until(lambda: measure() is None, 30)
 
 
 @pytest.mark.parametrize("unused", ["_withdraw", "_check_host"])
