@@ -48,11 +48,11 @@ def check_excluded(node, cause):
     assert cache.get_or_load("tea", lambda: 1) == 1
     time.sleep(1.5)
     assert cache.get_or_load("tea", lambda: 2) == 2
-    for write in WRITES.values():
-        began = time.monotonic()
+    began = time.monotonic()  # The outage has lasted too long, so nothing waits.
+    for write in 5 * [*WRITES.values()]:
         with pytest.raises(PeerUnavailable, match=cause):
             write(cache)
-        assert time.monotonic() < began + 10
+    assert time.monotonic() < began + 10
 
 
 def test_a_host_that_its_seed_rejects_is_outside_until_that_seed_has_gone(make_host):
