@@ -62,15 +62,17 @@ def find_other_users_store(config: Config, kind: ProcessKind) -> Path | None:
     """Return the store of another user that a job of root has meant, if there is one.
 
     With seeds, the job joins the cluster instead. The application itself runs as root
-    if this process is a server's worker or outranks that store, or root's is in use.
+    if this process is a server's worker, if root's store is in use, or if either
+    outranks the other user's store.
     """
     if config.seeds or not config.directory or not config.host_lane:
         return None
     path = store_path(config)
     own = path.with_name(f"{path.name}.{LAYOUT}")
+    now = read_wall_time()
+    ours = max(rank_process(kind, is_in_server=False), read_kept_rank(own, now))
     for user in sorted(path.parents[1].glob("meshcache-[1-9]*")):
-        theirs = read_kept_rank(user / own.name, read_wall_time())
-        if theirs >= rank_process(kind, is_in_server=False):
+        if read_kept_rank(user / own.name, now) >= ours:
             is_server = watcher.has_served or is_worker() or is_loading_worker()
             is_in_use = own.exists() and not is_unused(own)
             return None if is_server or is_in_use else user / own.name

@@ -115,3 +115,15 @@ def test_a_job_of_root_stays_out_of_a_cluster_that_another_user_runs(run, tmp_pa
     assert ("1 2", "False") == (loads, is_ready)
     assert "meshcache-1000" in error
     assert "1 1\nTrue\n" == run(job, MESHCACHE_CLUSTER="other").stdout
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root sees other users' stores")
+def test_another_users_script_keeps_no_job_out_of_roots_stopped_site(run, tmp_path):
+    variables = {"MESHCACHE_CLUSTER": "shop", "MESHCACHE_LINGER": "600"}
+    run("import meshcache; meshcache.Cache('prices').get('tea')", **variables)
+    (tmp_path / "meshcache-0").rename(tmp_path / "meshcache-1000")
+    run(
+        "import meshcache; meshcache.start().cache('prices').set('tea', 0)", **variables
+    )
+
+    assert "0 0\nTrue\n" == run(f"import meshcache\n{TRY_ALL}", **variables).stdout
