@@ -43,7 +43,8 @@ class MissWatch:
         if not MAX_MISSES - SAMPLES < self._misses <= MAX_MISSES:
             return
         counts = region.counters.as_dict()
-        if any(counts[name] for name in ("near", "host", "peer", "unstored")):
+        has_hit = any(counts[name] for name in ("near", "host", "peer"))
+        if has_hit or counts["unstored"] > MAX_MISSES // 2:
             return
         sample: dict[str, bytes] = {}
         for name, argument in zip(names, values, strict=False):

@@ -60,3 +60,16 @@ def test_a_cold_cache_and_a_function_with_hits_say_nothing(cache, caplog, make):
         cached(*make(number))
 
     assert [] == caplog.messages
+
+
+def test_one_result_that_was_not_stored_hides_no_warning(cache, caplog):
+    def search(request):
+        if request.offset:
+            cache.clear()
+
+    cached = memoize(cache, search)
+    for number in range(210):
+        cached(Request(offset=number == 0))
+
+    (message,) = caplog.messages
+    assert "request.id differed" in message
