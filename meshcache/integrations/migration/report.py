@@ -19,6 +19,7 @@ from meshcache.integrations.migration.shadow import SESSION_MARK, Shadow
 from meshcache.integrations.migration.sides import Scope, Side
 from meshcache.integrations.migration.stages import MESH, REDIS, Refused, Stage, State
 from meshcache.integrations.migration.sync import Print, Progress, Target, count_things
+from meshcache.membership.stances import Stance, read_stance
 
 HELP: Final = (
     "Compare Redis with meshcache, and say whether the next step is safe; exit with 1 "
@@ -82,9 +83,10 @@ def _report_size(reports: Sequence[_Report], write: Print) -> str | None:
     """Print the `max_bytes` for all caches; return a problem if the hosts have less."""
     if not (sized := [report for report in reports if report.has_sizes]):
         return None
-    config, hosts = sized[0].pair.mesh.cache.node.config, sized[0].hosts
-    remaining = max(1, hosts - 1)
-    copies = min(1 if config.replicas == 0 else 2, remaining)
+    runtime, hosts = sized[0].pair.mesh.attach(), sized[0].hosts
+    config, remaining = runtime.config, max(1, hosts - 1)
+    has_backups = Stance.BACKUPS in map(read_stance, runtime.table.members)
+    copies = min(1 + has_backups, remaining)
     # Aliases with the same records have the same entries.
     sizes = {
         (each.pair.monitor.ledger.make_key(), each.pair.redis.prefix): each.total_bytes

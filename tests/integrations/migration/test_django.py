@@ -844,6 +844,19 @@ def test_a_sync_that_is_overtaken_does_not_undo_a_logout(site, monkeypatch):
     assert ["page"] == site.open("meshcache").keys("*")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_the_size_counts_only_backups_that_the_hosts_keep(site, make_node, replicas):
+    for _ in range(2):
+        make_node(host_lane=False, replicas=replicas)
+    node = make_node(host_lane=False).wait_ready(peers=2)
+    site.more["OPTIONS"] = {"node": node}
+    site.deploy("redis-first").set("page", 1)
+    manage("sync")
+
+    assert f"2 of 3 hosts{' with backups' * replicas}." in manage("report")
+
+
 def test_sync_fails_if_the_entries_do_not_fit(site, make_node):
     site.more["OPTIONS"] = {"node": make_node(max_bytes="4MB")}
     site.deploy("redis-first")
