@@ -75,15 +75,13 @@ class Backfill(Follower):
     def _list_other_merges(self) -> list[Merge]:
         return [other.merge for other in self._backfills if other is not self]
 
-    def receive(
-        self, release: ReleasedPartitions, expected: set[int]
-    ) -> StoreSteps[list[int]]:
+    def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         """Start serving the released partitions, and return those that are new here.
 
         This stops as soon as a sibling is the mover. It would discard the entries that
         the sibling has fetched, and neither node would fetch them again.
         """
-        steps = self._begin_merge(release, expected)
+        steps = self._begin_merge(release)
         while self.is_mover():
             try:
                 pause = next(steps)
@@ -92,9 +90,7 @@ class Backfill(Follower):
             yield pause
         raise LockUnavailable
 
-    def _begin_merge(
-        self, release: ReleasedPartitions, expected: set[int]
-    ) -> StoreSteps[list[int]]:
+    def _begin_merge(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         if self._manager.outbox.is_catching_up:
             raise LockUnavailable  # The claim has crossed a backlog, and is repeated.
         released = release.histories.keys()
@@ -107,7 +103,7 @@ class Backfill(Follower):
         keeper = yield from self.find_keeper(
             BackupState.INHERITED if self._is_contested else BackupState.COMPLETE
         )
-        return (yield from self.merge.receive(release, orphans, keeper, expected))
+        return (yield from self.merge.receive(release, orphans, keeper))
 
     def add(self, partitions: Iterable[int]) -> None:
         """Fetch the entries of more partitions."""

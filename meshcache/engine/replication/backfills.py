@@ -182,11 +182,10 @@ class Backfills:
             finish = partial(self.finish, host_id)
             backfill = self._make_backfill(host_id, on_finished=finish)
             backfill.merge.discarded |= self.broken.restorable
+            backfill.merge.expected = self.expected.partitions
             self.running[host_id] = backfill
         try:
-            opened = yield from backfill.receive(
-                release._replace(histories=fresh), self.expected.partitions
-            )
+            opened = yield from backfill.receive(release._replace(histories=fresh))
         except LockUnavailable:
             if not backfill.lanes:
                 self.running.pop(host_id, None)

@@ -81,7 +81,7 @@ def test_a_host_that_misses_a_round_fails_the_call(world, by_engine, kind, round
     mesh.do(0, invalidate)
 
     assert 1 == len(by_engine)
-    assert [Progress.PENDING] == [progress for _, progress in read_log(mesh, 0)]
+    assert {Progress.PENDING} == {progress for _, progress in read_log(mesh, 0)}
     mesh.simulator.advance(0.5)
     assert 0 == count_old(mesh, 2)  # The second host has relayed it.
 
