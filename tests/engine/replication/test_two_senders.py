@@ -31,7 +31,7 @@ NEW, RELEASED = OLD + 1, OLD + 2
 
 def send(manager, backfills, rejected, store, version):
     """Yield after the release, the entry and the end of one sender's handover."""
-    context = Mock(now=CLOCK.now, clock=CLOCK, wall_offset_ns=0)
+    context = Mock(now=CLOCK.now, clock=CLOCK, wall_offset_ns=0, replicas=0)
     context.config, context.counters = Config(), EngineCounters()
     backfill = Backfill(
         *(context, manager, Mock(), host_id_of(store)),
