@@ -199,7 +199,8 @@ class Client:
             return [full_key(f"{prefix}\0".encode(), name)[1] for name in names]
         handles = self._memoized.invalidate.__self__
         runtime = handles._region.attached()
-        return [key_hash(*handles._encode_call(runtime, (cache, k))) for k in keys]
+        calls = (handles._encode_call(runtime, (cache, k)) for k in keys)
+        return [key_hash(key) for ((key, _),) in calls]
 
     async def sleep(self, seconds):
         await asyncio.sleep(seconds) if self.is_task else time.sleep(seconds)  # noqa: ASYNC251
