@@ -90,13 +90,13 @@ def test_mailbox_bounds_the_calls_that_wait_for_the_io_thread(make_node):
 
 
 def test_max_requests_bounds_the_messages_that_await_a_reply():
-    context, lost = Mock(config=Config(max_requests=2), now=0.0), []
-    context.rng = Random(0)
+    context = Mock(config=Config(max_requests=2), now=0.0, rng=Random(0))
     calls = Calls(context, Mock(), Mock(timeout=0.5), Mock(), Mock())
-    for _ in range(3):
-        calls.request(Mock(avoided=False), Mock(), lost.append)
+    first, second, third = (calls.ask(Mock(avoided=False), Mock()) for _ in range(3))
+    next(first), next(second)
 
-    assert (2, 2, 1) == (len(calls), context.send.call_count, len(lost))
+    assert [] == [*third]  # It ends without waiting.
+    assert (2, 2) == (len(calls), context.send.call_count)
 
 
 def test_max_requests_does_not_turn_reads_into_misses(make_hosts):

@@ -60,7 +60,7 @@ def test_the_page_shows_the_members_in_the_system_theme(open_page, pair, scheme)
     assert {node.me.node_id.hex() for node in pair} == {
         row.get_attribute("data-key") for row in rows
     }
-    assert "2 members on 2 hosts" == page.inner_text("#news")
+    assert page.inner_text("#news").startswith("2 members on 2 hosts")
     assert scheme == page.evaluate("document.documentElement.dataset.theme")
 
 

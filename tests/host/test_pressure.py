@@ -142,7 +142,12 @@ def test_a_host_gets_its_share_of_the_keys_once_its_memory_is_free(
 
     free = 10**9
 
-    until(lambda: second.stats()["caches"]["things"]["entries"] > 150, 30)
+    def count_second_keys():
+        return sum(
+            first.owner("things", key).node_id == second.me.node_id for key in values
+        )
+
+    until(lambda: count_second_keys() > 150, 30)
     assert [8, 8] == [member.weight for member in first.members()]
     assert values == first.cache("things").get_many(values)
 
