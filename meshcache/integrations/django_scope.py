@@ -54,5 +54,7 @@ def _follow_settings(setting: str = "CACHES", **_: Any) -> None:
     set_default_reader(readers[0] if readers else None)
 
 
-_follow_settings()
-setting_changed.connect(_follow_settings)
+def install() -> None:
+    """Follow Django's settings, which a server's master may import this without."""
+    _follow_settings()
+    setting_changed.connect(_follow_settings)

@@ -1,8 +1,9 @@
 """Import the integrations that must work with no option set, once their framework is.
 
 They keep Django's tenants and languages apart, and follow the transactions of the ORMs.
-Importing one installs it. That usually happens when a cache or a function is defined,
-but a framework may be loaded later, so misses and invalidations look too.
+Each is installed by its import, or by its `install`. That usually happens when a cache
+or a function is defined, but a framework may be loaded later, so misses and
+invalidations look too.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ def follow_frameworks() -> None:
     for framework, integration in _waiting.copy().items():
         if framework in sys.modules and _is_ready(framework):
             try:
-                import_module(f"meshcache.integrations.{integration}")
+                module = import_module(f"meshcache.integrations.{integration}")
+                getattr(module, "install", tuple)()
             except (ImportError, AttributeError) as error:  # An unsupported version.
                 _log.warning("cannot follow %s: %s", framework, error)
             _waiting.pop(framework, None)

@@ -97,10 +97,10 @@ class Site:
 
 
 @pytest.fixture
-def site(lab):
+def site(lab, request):
     with ExitStack() as stack:
         made = Site(lab(2), stack)
-        made.start(1)
+        made.start(1, **getattr(request, "param", {}))
         yield made
 
 
@@ -113,8 +113,8 @@ def test_a_healthy_cluster_is_quiet_and_a_dead_host_is_logged_once(site, until):
 
     site.processes[2].kill()
     until(lambda: "is dead" in site.read_log(1), 60)
-    assert ["control port"] == list(site.diagnose())
-    assert 1 == site.read_log(1).count("WARNING")
+    until(lambda: list(site.diagnose()) == ["control port"], 60)  # After the promotion.
+    assert 1 == site.read_log(1).count("is dead or unreachable;")
 
 
 @pytest.mark.release
@@ -157,6 +157,7 @@ def test_doctor_reports_an_incompatible_openssl_policy(site, tmp_path, native):
         assert "handshake failure" in site.read_log(host)
 
 
+@pytest.mark.parametrize("site", [{"MESHCACHE_REPLICAS": "0"}], indirect=True, ids=[""])
 def test_doctor_reports_differing_settings_clock_skew_and_low_memory(site, tmp_path):
     """The tmpfs is real. The clock, the cgroup files and the version are stand-ins."""
     for name in ("small", "meshcache-9.9.dist-info"):

@@ -219,7 +219,8 @@ def test_eight_processes_on_two_hosts_admit_as_many_as_on_redis(
 def test_a_hit_raises_while_its_owner_is_unreachable(
     tmp_path, cluster, make_node, until
 ):
-    node = make_node(host_lane=False, request_timeout=0.2, outage_timeout=60)
+    settings = {"request_timeout": 0.2, "outage_timeout": 60}
+    node = make_node(host_lane=False, replicas=0, **settings)  # No backup takes over.
     storage = storage_from_string("meshcache://", node=node, wrap_exceptions=True)
     item = limits.parse("1/hour")
 

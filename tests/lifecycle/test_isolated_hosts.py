@@ -54,7 +54,7 @@ def test_a_write_waits_for_a_slow_lookup(make_host, write):
         time.sleep(4.0)
         return []
 
-    cache = Cache("c", node=make_host(seeds=look_up))
+    cache = Cache("c", node=make_host(seeds=look_up).start())
 
     assert getattr(cache, write[0])(*write[1:]) is not False
     wait_until(lambda: cache.node.settled)

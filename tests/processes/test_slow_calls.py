@@ -228,9 +228,9 @@ def test_a_wait_to_join_is_not_blamed_on_a_stall(make_node):
 
 
 def test_a_silent_owner_is_not_called_a_backup(agents, make_node, until):
-    (agent,) = agents.start(1, suspicion_alpha=20)
+    (agent,) = agents.start(1, suspicion_alpha=20, replicas=0)
     settings = {"request_timeout": 0.3, "outage_timeout": 0.5, "suspicion_alpha": 20}
-    node = make_node(cluster=agents.cluster, host_lane=False, **settings)
+    node = make_node(cluster=agents.cluster, host_lane=False, replicas=0, **settings)
     until(lambda: node.wait_ready(peers=1).settled)
     (owner,) = (m for m in node.members() if m.node_id != node.me.node_id)
     cache = node.cache("users")
@@ -288,9 +288,9 @@ def test_the_log_and_the_commands_name_a_host_that_stays_silent(
     runner = pytest.importorskip("click.testing").CliRunner()
     from meshcache.cli import main
 
-    (agent,) = agents.start(1, suspicion_alpha=20)
+    (agent,) = agents.start(1, suspicion_alpha=20, replicas=0)
     settings = {"request_timeout": 0.3, "outage_timeout": 1, "suspicion_alpha": 20}
-    node = make_node(cluster=agents.cluster, host_lane=False, **settings)
+    node = make_node(cluster=agents.cluster, host_lane=False, replicas=0, **settings)
     until(lambda: node.wait_ready(peers=1).settled)
     (owner,) = (m for m in node.members() if m.node_id != node.me.node_id)
     cache = node.cache("pages")

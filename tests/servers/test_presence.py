@@ -450,7 +450,9 @@ def test_a_short_graceful_timeout_keeps_the_sessions_that_were_read(
 ):
     application, style, is_busy = row
     command = f"gunicorn --bind 127.0.0.1:{shop.port} --graceful-timeout 8"
-    server = shop.start(f"{command} {application}".split(), STYLE=style)
+    # With backups, the other host would have all entries before the stop.
+    words = f"{command} {application}".split()
+    server = shop.start(words, STYLE=style, MESHCACHE_REPLICAS="0")
     until(lambda: is_listening(shop.environ["MESHCACHE_BIND"]), 90)
     until(lambda: count_owners(other) == 2 and other.settled, 90)
     things, cold = fill(other), dict.fromkeys(range(1000, 21_000), bytes(500))
