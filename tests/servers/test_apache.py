@@ -172,7 +172,8 @@ def two_hosts(shop, public, free_port, until):
     shop.environ |= {
         "MESHCACHE_SEEDS": ",".join(seeds),
         "MESHCACHE_SECRET": "a secret of this test only",
-        "MESHCACHE_LINGER": "10m",  # The default, which the other tests turn off.
+        "MESHCACHE_LINGER": "10m",  # The other tests turn it off.
+        "MESHCACHE_REPLICAS": "0",  # Backups would hide a handover that fails.
     }
     hosts = [
         Host(shop, public, free_port(), sites, processes=2, MESHCACHE_BIND=s)
