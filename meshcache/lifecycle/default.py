@@ -86,11 +86,11 @@ class _Default:
         testruns.notice_run(stop_for_tests)
         self.overrides = testruns.find_overrides()
         self.was_created = True
-        settings = self.given = settings or self.given
+        settings = settings or self.given
         chosen = settings or cast("Keywords", inherit_settings(os.environ))
         created = self.make(**(chosen | self.overrides))
         if settings:
-            self.has_exported = True
+            self.given, self.has_exported = settings, True
             export_settings(os.environ, settings | self.overrides, created.config)
         self.check_seeds(created)
         return created

@@ -272,3 +272,10 @@ def test_a_worker_inherits_its_masters_key_unless_the_secret_has_changed(cluster
     output = subprocess.check_output(command, env=os.environ | settings, text=True)
 
     assert ["True 0", "True 1"] == output.splitlines()
+
+
+def test_settings_that_were_refused_are_not_kept(cluster):
+    with pytest.raises(meshcache.ConfigError):
+        meshcache.start(replicas=7)
+
+    assert cluster == meshcache.node().config.cluster
