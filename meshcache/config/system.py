@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 __all__ = ["IS_POSIX", "fcntl", "resource", "termios"]
 
-IS_POSIX: Final = os.name == "posix"
+IS_POSIX: Final = hasattr(os, "geteuid")
 
 if TYPE_CHECKING or IS_POSIX:
     import fcntl
