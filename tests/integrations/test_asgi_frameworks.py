@@ -558,6 +558,7 @@ def test_requests_that_wait_for_a_render_are_not_reported_as_hits(app):
     async def visit():
         transport = httpx.ASGITransport(app)
         async with httpx.AsyncClient(transport=transport, base_url="http://a") as web:
+            await web.get("/?first")  # An endpoint's first requests wait for a thread.
             together = await asyncio.gather(*(web.get("/") for _ in range(4)))
             return [r.headers["cache-status"] for r in (*together, await web.get("/"))]
 
