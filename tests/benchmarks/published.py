@@ -28,6 +28,7 @@ COMMANDS = {
     "operations": "bench_operations.py",
     "reads": "bench_reads.py",
     "remote": "bench_remote.py --lab",
+    "interfaces": "bench_interfaces.py",
     "backups": "bench_backups.py",
     "busiest_hour": "bench_busiest_hour.py --plot docs/images/busiest-hour.svg",
     "round_trips": "bench_busiest_hour.py --round-trip-ms 0.7 --rates 45 60 90",

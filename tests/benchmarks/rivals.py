@@ -165,10 +165,11 @@ def redis_process(
 
 
 def _certificate(folder: Path) -> str:
-    """Write a new certificate and its key into one file, and return its path."""
-    certificate, key = map(ssl.DER_cert_to_PEM_cert, load_identity(os.urandom(32))[:2])
+    """Write a new certificate, its issuer and its key into a file; return its path."""
+    identity = load_identity(os.urandom(32))
+    certificate, key, issuer = map(ssl.DER_cert_to_PEM_cert, identity[:3])
     file = folder / "server.pem"
-    file.write_text(certificate + key.replace("CERTIFICATE", "PRIVATE KEY"))
+    file.write_text(certificate + issuer + key.replace("CERTIFICATE", "PRIVATE KEY"))
     return str(file)
 
 
