@@ -55,6 +55,9 @@ static void
 evict_slot(entries *self, size_t slot)
 {
     if ((int64_t)slot == self->replaced) {
+        const uint8_t *key = NULL;
+        size_t length = entries_key_at(self, self->index[slot].offset, &key);
+        store(self->words + WORD_RELOCATING, hash_of(key, length) | 1);
         entries_unlink(self, slot, 0);
         return;
     }
@@ -236,6 +239,21 @@ should_compact_ahead(entries *self, uint64_t wanted, double now)
     return self->words[WORD_GARBAGE] + self->words[WORD_HIDDEN] > enough;
 }
 
+static inline int
+is_bulky(const entries *self, size_t slot)
+{
+    return extent(meta_at(self, self->index[slot].offset)) > self->words[MAIN + SIZE] / GARBAGE_PART;
+}
+
+static uint64_t
+sum_spare(const entries *self)
+{
+    const uint64_t *ring = self->words + MAIN;
+    uint32_t offset = self->replaced < 0 ? 0 : self->index[self->replaced].offset;
+    uint64_t replaced = offset ? extent(meta_at(self, offset)) : 0;
+    return ring[SIZE] - (ring[HEAD] - ring[TAIL]) + self->words[WORD_GARBAGE] + replaced;
+}
+
 /* Do one write's share of compaction; return 0 or a RESERVE code. */
 static int
 compact_ahead(entries *self, uint64_t wanted, double now)
@@ -245,6 +263,8 @@ compact_ahead(entries *self, uint64_t wanted, double now)
     int code = 0;
     while (!code && ring[TAIL] < end && should_compact_ahead(self, wanted, now)) {
         int64_t slot = inspect_tail(self, MAIN, now);
+        if (slot >= 0 && slot == self->replaced && is_bulky(self, (size_t)slot))
+            break;
         code = slot < 0 ? 0 : keep_tail(self, (size_t)slot);
     }
     return code;
@@ -280,6 +300,8 @@ make_main_room(entries *self, uint64_t meta, uint64_t wanted, double now)
         int affordable = self->budget > 0 && words[MAIN + TAIL] < start + words[MAIN + SIZE];
         int valuable = is_compacting(self) ||
                        policy_score(self, self->index[slot].use, 0) < words[WORD_THRESHOLD];
+        if (is_bulky(self, (size_t)slot))
+            valuable = (valuable || sum_spare(self) >= wanted) && slot != self->replaced;
         if (!(affordable && valuable) &&
             !outranks(self, (size_t)slot, meta, (words[MAIN + TAIL] - start) / words[MAIN + SIZE])) {
             evict_tail(self, MAIN, (size_t)slot, size);
@@ -507,9 +529,8 @@ choose_ring(const entries *self, uint64_t size, int origin)
     return only_small_fits ? SMALL : MAIN;
 }
 
-/* Store an entry in place of the key's old one; return 0, TOO_LARGE or RESERVE + ring. */
 static int
-entries_put(entries *self, const request *of, uint64_t version, int origin)
+put_entry(entries *self, const request *of, uint64_t version, int origin)
 {
     uint64_t evictions = self->words[COUNTERS + UNEXPIRED];
     self->replaced = -1;
@@ -570,6 +591,16 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
     if (evictions != self->words[COUNTERS + UNEXPIRED])
         merge_sets(self, size, of->now);
     return 0;
+}
+
+/* Store an entry in place of the key's old one; return 0, TOO_LARGE or RESERVE + ring. */
+static int
+entries_put(entries *self, const request *of, uint64_t version, int origin)
+{
+    int code = put_entry(self, of, version, origin);
+    if (self->words[WORD_RELOCATING])
+        store(self->words + WORD_RELOCATING, 0);
+    return code;
 }
 
 static void

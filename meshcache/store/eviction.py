@@ -15,6 +15,10 @@ A long run of live entries at the tail would outlast any budget. So while the ri
 memory to spare, writes compact it *ahead* of need, in proportion to their sizes, and
 the tail has passed such a run before the free memory is used up.
 
+A *bulky* entry takes over a sixteenth of the main ring, so a few of them fill it. One
+stays if there is enough dead memory for the write, which includes the entry that the
+write replaces. That one is dropped at the tail, and its readers wait for the new value.
+
 `native/eviction.h` is the compiled version.
 """
 
@@ -134,6 +138,14 @@ class Allocator:
         Returns:
             0 if it was stored, else `TOO_LARGE`, or `RESERVE` plus a ring.
         """
+        code = self._put(key, hashed, entry, now, origin)
+        if self._words[Words.RELOCATING]:  # See `_evict`.
+            self._words[Words.RELOCATING] = 0
+        return code
+
+    def _put(
+        self, key: bytes, hashed: int, entry: Entry, now: float, origin: Origin
+    ) -> int:
         entries, evictions = self._entries, self._words[_EVICTIONS]
         merged, bulk = origin != Origin.WRITER, origin >= Origin.BACKLOG
         self._replaced = -1
@@ -296,7 +308,10 @@ class Allocator:
 
     def _evict(self, slot: int) -> None:
         entries, meta = self._entries, self._entries.metas[self._entries.offsets[slot]]
-        if slot != self._replaced:  # Otherwise its new value follows.
+        if slot == self._replaced:  # Its new value follows, so readers must not miss.
+            key = entries.key_at(entries.offsets[slot])
+            self._words[Words.RELOCATING] = hash_of(key) | 1
+        else:
             entries.count(Counted.UNEXPIRED)
             entries.count(Counted.RESERVED, entries.accounts.has_reservation(meta))
             entries.accounts.count_eviction(meta)
@@ -337,6 +352,8 @@ class Allocator:
         end = min(head, tail + _AHEAD_PACE * wanted)
         while main.words[Ring.TAIL] < end and self._should_compact_ahead(wanted, now):
             slot, size = self._inspect_tail(main, now)
+            if slot >= 0 and slot == self._replaced and self._is_bulky(size):
+                break
             if slot >= 0 and (code := self._keep_tail(slot, size)):
                 return code
         return 0
@@ -431,6 +448,9 @@ class Allocator:
             affordable = self._budget > 0 and passed < whole
             score = entries.policy.score(entries.uses[slot])
             valuable = score < self._words[Words.THRESHOLD] or self._is_compacting()
+            if self._is_bulky(size):
+                valuable = valuable or self._sum_spare() >= wanted
+                valuable = valuable and slot != self._replaced
             is_kept = self._outranks(slot, meta, passed // whole)
             if not (affordable and valuable) and not is_kept:
                 self._evict(slot)
@@ -438,6 +458,16 @@ class Allocator:
             elif code := self._keep_tail(slot, size):
                 return code
         return code
+
+    def _is_bulky(self, size: int) -> bool:
+        return size > self._main.words[Ring.SIZE] // _GARBAGE_PART
+
+    def _sum_spare(self) -> int:
+        """Return the bytes of the main ring that are free, dead or being replaced."""
+        entries, (head, tail, whole, _) = self._entries, self._main.words.tolist()
+        offset = entries.offsets[self._replaced] if self._replaced >= 0 else 0
+        replaced = extent(entries.metas[offset]) if offset else 0
+        return whole - (head - tail) + self._words[Words.GARBAGE] + replaced & _U64
 
     def _outranks(self, slot: int, meta: int, laps: int) -> bool:
         """Return whether an entry stays after the tail has made so many *laps* in vain.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import sys
 import threading
 import time
@@ -15,7 +16,7 @@ from meshcache.hashing import key_hash, partition_of
 from meshcache.host.stores import open_store
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
-from meshcache.store.layout import ARRIVING_BIT, Words
+from meshcache.store.layout import ARRIVING_BIT, MAIN, Ring, Words
 from meshcache.store.segment import look_in_segment
 from tests.gateways.conftest import ANY_PORT, Wire, port_of
 from tests.host.test_stores import another, opened, write
@@ -34,9 +35,9 @@ def look(store, key):
 
 
 @contextmanager
-def at_each_line_of_a_relocation(call):
+def at_each_line_of_a_relocation(call, method=Allocator._relocate):
     def trace(frame, event, _argument):
-        if frame.f_code is not Allocator._relocate.__code__:
+        if frame.f_code is not method.__code__:
             return None
         if event == "line":
             call()
@@ -339,3 +340,35 @@ def test_the_gateway_takes_a_damaged_entry_for_absent(
         damage(*locate(gateways, "damaged"))
 
         assert expected == client.call(command, "damaged")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", range(4))
+def test_two_values_that_nearly_fill_a_segment_survive_each_others_writes(kind, seed):
+    bench, rng = Bench(kind, 40_000_000), random.Random(seed)
+    ring = bench.segment_words[MAIN + Ring.SIZE]
+    keys, written = (b"c\0own", b"c\0backup"), set()
+    for number in range(60):
+        part = 0.43 if number > 10 else rng.uniform(0.02, 0.2)
+        bench.put(key := rng.choice(keys), bytes(int(ring * part)))
+        written.add(key)
+
+        assert all(bench.get(each) for each in written), number
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_large_value_that_makes_room_for_its_successor_never_misses(kind):
+    bench, key, answers = Bench("pure"), b"c\0large", set()
+    size, reader = bench.segment_words[MAIN + Ring.SIZE] * 2 // 3, bench.enter(kind)
+    bench.put(key, b"o" * size)
+
+    def read():
+        entry = look_in_segment([reader], bench.shared, key, key_hash(key), bench.now)
+        answers.add(entry and entry.value[:1])
+
+    with at_each_line_of_a_relocation(read, Allocator._put):
+        bench.put(key, b"n" * size)
+
+    assert {b"o", False, b"n"} == answers
+    bench.put(key, None)
+    assert not bench.segment_words[Words.RELOCATING]
