@@ -296,6 +296,12 @@ class BackupTable:
                 found.append(words[at])
         return found
 
+    def awaits_any(self) -> bool:
+        """Return whether `list_awaited` names a host for any partition."""
+        listed = [*self.list_backups(), *self.list_backups(inherited=True)]
+        rows = filter(None, (self.find_row(store) for store, _ in listed))
+        return any(row.lag != Lag.SKIPPED for row in rows)
+
     def read_inherited(self) -> bytes:
         """Return bytes that `inherit` changes."""
         return self._read_column(0)

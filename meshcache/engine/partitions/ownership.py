@@ -76,12 +76,14 @@ class Ownership:
     Attributes:
         replication_enabled: whether this host keeps backups.
         awaits_backups: whether any host may, so that writers must ask for backups.
+        is_left_alone: whether the last heartbeat found no other host to ask. A sibling
+            may have listed one since.
     """
 
     def __init__(
         self, store: Store, placement: Placement, ledger: ReplicationState
     ) -> None:
-        self.replication_enabled = self.awaits_backups = False
+        self.replication_enabled = self.awaits_backups = self.is_left_alone = False
         self._store = store
         self._ledger = ledger
         self._me = host_id_of(store.shared.host)

@@ -81,6 +81,28 @@ def test_a_lone_host_does_nothing_for_backups_until_another_joins(world):
     assert call(mesh, "host-1", "aget_many", VALUES) == VALUES
 
 
+@pytest.mark.parametrize("end", ["drain_host", "stop_host"])
+def test_a_host_that_is_left_alone_writes_directly_until_another_joins(world, end):
+    mesh = start(world, None, None)
+    runtime = mesh.runtime(next(s for s in mesh.simulator.running()))
+    getattr(mesh, end)("host-1")
+    mesh.simulator.advance(10.0)
+    settle(mesh)
+    call(mesh, "host-0", "aset_many", VALUES)
+    mesh.simulator.advance(10.0)
+    assert not runtime.has_backups
+
+    add(mesh, "host-2")
+    mesh.simulator.advance_until(lambda: runtime.store.shared.host_count > 1, within=9)
+    assert runtime.has_backups
+    settle(mesh)
+    call(mesh, "host-0", "adelete", "key0")
+    mesh.stop_host("host-0")
+    settle(mesh)
+
+    assert call(mesh, "host-2", "aget_many", VALUES).keys() == VALUES.keys() - {"key0"}
+
+
 @pytest.mark.parametrize(
     ("others", "joins_with_backups"),
     [((0,), False), ((0, 0, 1), False), ((0, 1), False), ((1, 1, 0), True)],
