@@ -53,3 +53,8 @@ def read_stance(member: Member) -> Stance:
         if member.incarnation >= first:
             return stance
     return Stance.BACKUPS
+
+
+def count_refutations(member: Member) -> int:
+    """Return a member's incarnation without the range that announces its stance."""
+    return member.incarnation % min(_FIRST_INCARNATIONS.values())

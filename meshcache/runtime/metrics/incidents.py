@@ -10,6 +10,7 @@ from typing import Any, Final, final
 from meshcache.engine.effects import Changed
 from meshcache.host.cpu import Shortage
 from meshcache.logs import Logger
+from meshcache.membership.stances import count_refutations
 from meshcache.model import Member, NodeId, State
 from meshcache.runtime.metrics.shortages import CPU_REMEDY, describe_throttling
 from meshcache.store.coherence.readers import HOST_BITS
@@ -224,7 +225,7 @@ def log_change(me: Member, change: Changed) -> None:
         "mesh_member": member.node_id.hex(),
         "mesh_address": member.address,
         "mesh_epoch": member.epoch,
-        "mesh_incarnation": member.incarnation,
+        "mesh_incarnation": count_refutations(member),
         "mesh_previous": before,
         "mesh_state": member.state.name,
     }
@@ -235,6 +236,6 @@ def log_change(me: Member, change: Changed) -> None:
         member.address,
         before,
         member.state.name,
-        member.incarnation,
+        count_refutations(member),
         extra=parts,
     )
