@@ -87,8 +87,7 @@ class Fleet:
             "runtime_dir": directory,
             "bind": self._make_address(host),
             "seeds": [*map(self._make_address, sorted(seeds))],
-            # The rules expect a host that is cut off to refuse for this long.
-            **({"witness_timeout": 15} if self.run.replicas else {"replicas": 0}),
+            **({} if self.run.replicas else {"replicas": 0}),
             "linger": "10m",  # The default, which pytest turns off.
             "max_bytes": "2MB" if self.run.is_full else "64MB",
         }

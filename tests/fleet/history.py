@@ -88,10 +88,11 @@ class Outage(NamedTuple):
 
 
 class Death(NamedTuple):
-    """A member has declared `worker` dead."""
+    """The worker `judge` has declared `worker` dead."""
 
     time: float
     worker: str | None
+    judge: str = ""
 
 
 class Census(NamedTuple):
@@ -179,7 +180,7 @@ def read_history(folder: Path) -> History:
         calls=sorted(calls.values(), key=lambda call: call.start),
         faults=[Fault(*fields) for fields in rows("fault")],
         outages=[Outage(*fields) for fields in rows("outage")],
-        deaths=[Death(time, workers.get(node)) for time, node in rows("death")],
+        deaths=[Death(at, workers.get(node), by) for at, node, by in rows("death")],
         censuses=[
             Census(time, missing, [*map(hosts.get, owners)])
             for time, missing, owners in rows("census")

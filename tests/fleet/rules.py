@@ -20,7 +20,6 @@ from tests.fleet.history import TAGS, Call, History, Value, host_of
 from tests.writes import CACHES, REFUSED, Effect
 
 REQUEST_TIMEOUT = 1.0
-WITNESS_TIMEOUT = 15.0
 OUTBOX_SECONDS = 3.0
 """How long a settled fleet may take to deliver an unconfirmed invalidation."""
 CALL_SECONDS = 12 * REQUEST_TIMEOUT
@@ -295,19 +294,22 @@ def group_exact_calls(history: History, kind: str) -> list[list[Call]]:
     """Group calls by key, and by the periods between splits and losses.
 
     A call that reaches into one of those may have taken effect in its period. With
-    backups, a host that is cut off must refuse these calls for `witness_timeout`,
-    unless it is one of two.
+    backups, a host that is cut off must refuse these calls until it declares the
+    others dead, unless it is one of two.
     """
     breaks = list_losses(history)
     for split in find_splits(history):
-        halved, cuts = (
-            [each for each in list_outages(history, name) if overlaps(split, each)]
-            for name in ("halved", "cut")
-        )
+        halved = any(overlaps(split, o) for o in list_outages(history, "halved"))
+        verdicts = [
+            death.time
+            for death in history.deaths
+            if split.start < death.time < split.end
+            and host_of(death.judge) == split.host != host_of(death.worker or "")
+        ]
         if halved or not history.replicas:
             breaks.append(split)
-        elif cuts[-1].end > split.start + WITNESS_TIMEOUT:
-            breaks.append(split._replace(start=split.start + WITNESS_TIMEOUT))
+        elif verdicts:
+            breaks.append(split._replace(start=min(verdicts)))
 
     def find_period(time):
         if not any(each.start < time < each.end for each in breaks):

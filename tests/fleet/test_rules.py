@@ -283,10 +283,18 @@ def test_with_backups_a_cut_excuses_a_lost_increment_only_among_two_hosts():
     assert set() == find(*calls, **cut)
 
 
-@pytest.mark.parametrize(("at", "found"), [(23, {"increment lost"}), (26, set())])
-def test_a_long_cut_excuses_a_lost_increment_after_the_witness_timeout(at, found):
+@pytest.mark.parametrize(
+    ("at", "judge", "found"),
+    [
+        (14, OWNER, {"increment lost"}),
+        (17, OWNER, set()),
+        (17, READER, {"increment lost"}),
+    ],
+)
+def test_a_cut_excuses_a_lost_increment_after_the_host_s_own_verdict(at, judge, found):
     calls = call("count", 12, result=1), call("count", at, OWNER, result=1)
     cut = {"outages": [Outage("cut", OWNER, 10, 30)], "replicas": 1}
+    cut["deaths"] = [Death(16, WRITER, judge)]
 
     assert found == find(*calls, **cut, faults=[Fault("flap", 10, 35, [])])
 

@@ -116,7 +116,8 @@ class Worker:
 
     def _record_death(self, change):
         if change.member.state is State.DEAD:
-            self._journal.write("death", monotonic(), change.member.node_id.hex())
+            node_id = change.member.node_id.hex()
+            self._journal.write("death", monotonic(), node_id, self._name)
 
     def work(self):
         threads = [
