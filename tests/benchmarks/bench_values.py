@@ -2,11 +2,11 @@
 
     python tests/benchmarks/bench_values.py [--quick] [--json] [--only NAME]
 
-meshcache has default options, except that `near_ttl=0` makes every read decode, that
-`max_bytes` is 512 MiB so that the largest value fits, and that it keeps no backups, as
-this Redis does not. The other host is a second node in this process, reached by TLS
-over loopback. Both systems are charged for their client and their server, and have been
-written to until their memory is allocated.
+meshcache has default options, except that `near_ttl=0` makes every read decode, and
+that `max_bytes` is 512 MiB so that the largest value fits. The other host is a second
+node in this process, reached by TLS over loopback. Each write also goes to a backup,
+which this Redis does not have. Both systems are charged for their client and their
+server, and have been written to until their memory is allocated.
 
 A second table has the hits of a memoized function with default options, for which each
 caller gets its own result, and with `copy=False`.
@@ -136,7 +136,6 @@ def make_results() -> Iterator[tuple[str, object]]:
 
 def start_hosts(stack: ExitStack) -> list[meshcache.Node]:
     settings = {"cluster": uuid4().hex, "secret": secrets.token_hex(24), "linger": 0}
-    settings |= {"replicas": 0}
     settings |= {"bind": "127.0.0.1:0", "max_bytes": MAX_BYTES, "request_timeout": 30}
     nodes: list[meshcache.Node] = []
     for _ in range(2):
