@@ -19,7 +19,7 @@ from meshcache.logs import Logger
 from meshcache.operations.frameworks import follow_frameworks
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
-from meshcache.runtime.loading.chain import current_chain, loading, skip_store
+from meshcache.runtime.loading.chain import current_chain, get_load, loading, skip_store
 from meshcache.runtime.runtime import Runtime
 
 Result = TypeVar("Result")
@@ -41,11 +41,13 @@ class Repeat(NamedTuple):
         operation: takes the runtime, and the keys or tags.
         whole: the tag of all results that are built from the function; 0 for tags.
             `operation` then also takes None, which stands for all keys.
+        is_undo: whether it is left out if all changes were committed.
     """
 
     region: Region
     operation: Callable[[Runtime | None, Any], Steps[Any]]
     whole: int = 0
+    is_undo: bool = False
 
 
 @final
@@ -117,6 +119,13 @@ def repeat_after_commit(repeat: Repeat, items: Collection[Any] | None) -> None:
     writers = [*iter_writers()] or [w for find in other_writers for w in find()]
     for writer in writers:
         writer.defer(repeat, items)
+
+
+def store_until_rollback(key: bytes, undo: Repeat) -> None:
+    """Let the running load of *key* be stored although it has seen uncommitted rows."""
+    load = get_load()
+    if load is not None and load.key == key and load.pass_on_conditions():
+        repeat_after_commit(undo, [key])
 
 
 def has_uncommitted_changes() -> bool:

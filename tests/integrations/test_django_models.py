@@ -9,6 +9,7 @@ import sqlite3
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from threading import Timer
 
 import pytest
@@ -27,7 +28,7 @@ from django.db.models.signals import post_save
 from django.test.utils import CaptureQueriesContext
 
 from meshcache.integrations.changes import MAX_ROW_READS
-from meshcache.integrations.django import depends_on
+from meshcache.integrations.django import MeshCache, depends_on
 
 pytestmark = pytest.mark.slow
 
@@ -401,6 +402,27 @@ def test_no_load_stores_uncommitted_data():
         cache.get_or_load("no query", lambda: 7)
 
     assert (2, None, 7) == (count(), cache.get("outer"), cache.get("no query"))
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner", "kept"),
+    [
+        (transaction.atomic, nullcontext, 4),
+        (rolled_back, nullcontext, None),
+        (transaction.atomic, rolled_back, None),
+    ],
+    ids=["commit", "rollback", "rollback to a savepoint"],
+)
+def test_get_or_set_stores_a_value_until_its_rows_are_rolled_back(outer, inner, kept):
+    backend, cache = MeshCache("counts", {}), meshcache.Cache("teas")
+    count_teas = partial(backend.get_or_set, "teas", Tea.objects.count)
+    with outer(), inner():
+        Tea.objects.create(name="white", price=1)
+        assert 3 == cache.get_or_load("around", count_teas)
+        assert 4 == backend.incr("teas")
+        assert cache.get("around") is None
+
+    assert kept == backend.get("teas")
 
 
 def test_a_load_that_commits_its_own_write_is_stored():

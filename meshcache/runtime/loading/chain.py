@@ -260,6 +260,14 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
         """Whether a condition given to `skip_store_unless` does not hold."""
         return not all(holds() for holds in self.conditions)
 
+    def pass_on_conditions(self) -> bool:
+        """Leave the unmet conditions to the enclosing load; return whether any is."""
+        unmet = [holds for holds in self.conditions if not holds()]
+        if unmet and self.outer is not None:
+            self.outer.conditions = tuple({*self.outer.conditions, *unmet})
+        self.conditions = ()
+        return bool(unmet)
+
     def stored_tags(self) -> tuple[int, ...]:
         """Return the tags to store with the result.
 
