@@ -35,10 +35,30 @@ def find_literal_prefix(*patterns: bytes) -> bytes:
     return bytes(each[0] for each in takewhile(lambda c: len({*c}) == 1, columns))
 
 
+def find_literal_part(pattern: bytes, prefix: bytes) -> bytes:
+    """Return the longest bytes that every match contains, besides a known *prefix*."""
+    parts = [b""]
+    for token in re.findall(_TOKEN, pattern):
+        if token in {b"*", b"?"} or _is_class(token):
+            parts.append(b"")
+        else:
+            parts[-1] += token[-1:]
+    return max([parts[0][len(prefix) :], *parts[1:]], key=len)
+
+
+def escape_literal(literal: bytes) -> bytes:
+    """Return a pattern that matches only *literal*."""
+    return re.sub(rb"[*?\[\\]", rb"\\\g<0>", literal)
+
+
+def _is_class(token: bytes) -> bool:
+    return token.startswith(b"[") and len(token) > 1
+
+
 def _translate_token(token: bytes) -> bytes:
     if token == b"?":
         return b"."
-    if token.startswith(b"[") and len(token) > 1:
+    if _is_class(token):
         inner = token[1:].removesuffix(b"]")
         negated, inner = inner.startswith(b"^"), inner.removeprefix(b"^")
         items = b"".join(map(_translate_class_item, re.findall(_CLASS_ITEM, inner)))

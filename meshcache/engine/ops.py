@@ -140,13 +140,15 @@ class FindKeys(NamedTuple):
     """List a batch of the full keys with `prefix` on the host `host_id`.
 
     `cursor` is 0 at first, and then that of the last `Listing`. With `any_state`, the
-    keys of backups and handovers are listed too.
+    keys of backups and handovers are listed too. If there are `globs`, the host may
+    leave out the keys that match none of them.
     """
 
     host_id: bytes
     prefix: bytes
     cursor: int
     any_state: bool = False
+    globs: tuple[bytes, ...] = ()
 
 
 class GetTables(NamedTuple):

@@ -41,6 +41,7 @@ from meshcache.operations.remote.writes import write_locally
 from meshcache.operations.shielding import shield
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
+from meshcache.patterns import escape_literal
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import NOT_OURS, WriteResult
@@ -193,18 +194,22 @@ class Keyspace:
             budget.spend(records[-1].size)
         return records
 
-    def scan(self, cursor: int) -> Steps[tuple[int, list[bytes]]]:
-        """Return the next cursor and a page of keys; see `scan_keys`."""
-        cursor, keys = yield from scan_keys(self.runtime, self._region.prefix, cursor)
-        prefixes, start = (self._str_prefix, self._bytes_prefix), len(self._str_prefix)
-        return cursor, [key[start:] for key in keys if key.startswith(prefixes)]
+    def scan(self, cursor: int, pattern: bytes) -> Steps[tuple[int, list[bytes]]]:
+        """Return the next cursor and a page of matching keys; see `scan_keys`."""
+        prefix, globs = self._region.prefix, self._make_globs(pattern)
+        cursor, keys = yield from scan_keys(self.runtime, prefix, cursor, globs=globs)
+        return cursor, [key[len(self._str_prefix) :] for key in keys]
 
-    def list_keys(self) -> Steps[list[bytes]]:
-        """Return all keys. Other clients are served between pages."""
-        cursor, keys = yield from self.scan(0)
+    def _make_globs(self, pattern: bytes) -> list[bytes]:
+        """Return the globs for full keys, of both `str` and `bytes`."""
+        return [escape_literal(self._region.prefix) + b"[sb]" + pattern]
+
+    def list_keys(self, pattern: bytes) -> Steps[list[bytes]]:
+        """Return all keys that match. Other clients are served between pages."""
+        cursor, keys = yield from self.scan(0, pattern)
         while cursor:
             yield ChosenDelay(0.0)
-            cursor, page = yield from self.scan(cursor)
+            cursor, page = yield from self.scan(cursor, pattern)
             keys += page
         return list(dict.fromkeys(keys))
 
@@ -245,8 +250,7 @@ class Keyspace:
 
     def delete_matching(self, pattern: bytes) -> Steps[int]:
         """Delete the keys that match a glob pattern, and return how many existed."""
-        region = self._region
-        globs = [region.prefix + b"[sb]" + pattern]
+        region, globs = self._region, self._make_globs(pattern)
         return invalidations.delete_matching(region, self.runtime, region.prefix, globs)
 
     def clear(self) -> Steps[None]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -26,7 +25,6 @@ from meshcache.operations.shielding import await_detached, shield
 from meshcache.operations.steps import Steps, run
 from meshcache.operations.timing import Subject
 from meshcache.operations.writes import check_disabled, delete_many, report_stopped
-from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached
 from meshcache.runtime.loading.chain import DEFAULT_CACHE, make_added_tag
@@ -86,33 +84,33 @@ def delete_matching(
 def _delete_matching(
     region: Region, runtime: Runtime, prefix: bytes, globs: Sequence[bytes]
 ) -> Steps[int]:
-    records, pattern = [*map(make_pattern_record, globs)], compile_glob(*globs)
-    deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
+    records, deleted = [*map(make_pattern_record, globs)], 0
     with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
-        deleted += yield from _scan_and_delete(region, runtime, prefix, pattern)
+        deleted += yield from _scan_and_delete(region, runtime, prefix, globs)
     region.counters.invalidations()
     missed = yield from _broadcast(region, runtime, records, "delete_pattern")
     if missed is None:
         return deleted
     if missed:
         raise _broadcast_error(f"delete_pattern in {region.name!r}", missed)
-    return deleted + (yield from _scan_and_delete(region, runtime, prefix, pattern))
+    return deleted + (yield from _scan_and_delete(region, runtime, prefix, globs))
 
 
 def _scan_and_delete(
-    region: Region, runtime: Runtime, prefix: bytes, pattern: re.Pattern[bytes]
+    region: Region, runtime: Runtime, prefix: bytes, globs: Sequence[bytes]
 ) -> Steps[int]:
     deleted, cursor = 0, None
     while cursor != 0:
         yield Subject("invalidate", region.name)
-        cursor, page = yield from scan_keys(
+        cursor, keys = yield from scan_keys(
             runtime,
             prefix,
             cursor or 0,
+            globs=globs,
             any_state=True,
             outage_timeout=region.outage_timeout,
         )
-        if keys := [*filter(pattern.fullmatch, page)]:
+        if keys:
             deleted += yield from delete_many(region, runtime, keys)
     return deleted
 

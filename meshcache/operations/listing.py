@@ -6,7 +6,7 @@ below 2**53, because JavaScript clients of the Redis gateway parse it as a numbe
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -16,7 +16,9 @@ from meshcache.engine.ops import FindKeys, Listing
 from meshcache.errors import PeerUnavailable
 from meshcache.model import State
 from meshcache.operations.outages import OutageWait
+from meshcache.operations.region import MAX_KEY
 from meshcache.operations.steps import Steps
+from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.listing import list_keys
 from meshcache.store.store import LockUnavailable
@@ -32,6 +34,7 @@ def scan_keys(
     prefix: bytes,
     cursor: int,
     *,
+    globs: Sequence[bytes] = (),
     any_state: bool = False,
     outage_timeout: float | None = None,
 ) -> Steps[tuple[int, list[bytes]]]:
@@ -39,7 +42,8 @@ def scan_keys(
 
     A scan starts and ends with cursor 0, and a page may be empty. It finds every key
     that exists on the same host throughout the scan. With *any_state*, it also finds
-    those in backups and handovers, which their owner may no longer have.
+    those in backups and handovers, which their owner may no longer have. If there are
+    *globs*, it finds only the keys that match one of them.
 
     Raises:
         PeerUnavailable: a host did not respond, or no seed has answered yet.
@@ -53,9 +57,9 @@ def scan_keys(
         return 0, []
     host = remaining[0]
     position = position if host == first else 0
-    position, keys = yield from _scan_host(
-        runtime, FindKeys(hosts[host], prefix, position, any_state), outage_timeout
-    )
+    prefix = max(prefix, find_literal_prefix(*globs)[:MAX_KEY], key=len)
+    op = FindKeys(hosts[host], prefix, position, any_state, tuple(globs))
+    position, keys = yield from _scan_host(runtime, op, outage_timeout)
     if position:
         return host << _POSITION_BITS | position, keys
     return (host + 1 << _POSITION_BITS if remaining[1:] else 0), keys
@@ -88,12 +92,13 @@ def _number_hosts(host_ids: Iterable[bytes]) -> dict[int, bytes]:
 def _scan_host(
     runtime: Runtime, op: FindKeys, outage_timeout: float | None
 ) -> Steps[tuple[int, list[bytes]]]:
-    host_id, prefix, position, any_state = op
+    host_id, prefix, position, any_state, globs = op
     if host_id == runtime.me.host_id:
+        store, now = runtime.store, monotonic()
         try:
             return (
                 yield from list_keys(
-                    runtime.store, prefix, position, monotonic(), any_state=any_state
+                    store, prefix, position, now, globs=globs, any_state=any_state
                 )
             )
         except LockUnavailable:
@@ -111,4 +116,6 @@ def _scan_host(
                 "cannot list keys: a host did not respond; retry when it is reachable"
             )
     wait.record_success()
-    return outcome.cursor, list(outcome.keys)
+    # A host of the previous release applies only the prefix.
+    matches = compile_glob(*globs).fullmatch if globs else bool
+    return outcome.cursor, [*filter(matches, outcome.keys)]

@@ -6,13 +6,15 @@ returns every key that exists for its whole duration, though possibly more than 
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Callable
+from functools import lru_cache
 from itertools import compress, count, islice
 from mmap import mmap
 from typing import Final
 
 from meshcache import native
 from meshcache.hashing import PARTITION_SHIFT, key_hash, strip_variant
+from meshcache.patterns import compile_glob, find_literal_part
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
 from meshcache.store.layout import BACKUP_BIT, UNIT, WAYS
@@ -23,22 +25,23 @@ ALL_KEYS: Final = b"\0\0"
 """The prefix that selects every cache. An empty one is not valid on the wire."""
 
 ENTRIES_PER_STEP: Final = 1024
-"""Keys to return for one acquisition of a segment's lock."""
+"""Keys to return from one call."""
 
-SLOTS_PER_STEP: Final = 262_144
-"""Slots to scan in one call."""
+SLOTS_PER_STEP: Final = 1 << (21 if native.built else 18)
+"""Slots to scan in one call. A few milliseconds pass if most are empty."""
 
 _CURSOR_BITS: Final = 34
 """A cursor has the segment in its highest bits, and the position in the rest."""
 
 
 @native.select_keys
-def select_keys(
+def select_keys(  # noqa: PLR0917
     slots: memoryview[int],
     units: memoryview[int],
     prefix: bytes,
     limit: int,
     now: float,
+    parts: tuple[bytes, ...],
 ) -> tuple[int, list[bytes]]:
     """Find up to *limit* keys that begin with *prefix*, apart from their variant.
 
@@ -46,8 +49,9 @@ def select_keys(
         slots: the bytes of some slots of an index.
         units: the bytes of the records that they refer to.
         prefix: empty for all keys.
-        limit: Python also stops after so many keys that do not match.
+        limit: Python also stops after reading so many keys, and C after 32 times that.
         now: monotonic seconds. Expired entries are left out, and so are tombstones.
+        parts: a key must also contain one of these.
 
     Returns:
         how many slots were read; and the keys, whose entries may be invalidated.
@@ -60,13 +64,32 @@ def select_keys(
             continue
         length = record[:UNIT].cast("Q")[0] >> 16 & 0xFFFF
         key = record[FIXED_BYTES : FIXED_BYTES + length].tobytes()
-        if len(key) == length and strip_variant(key).startswith(prefix):
+        has_prefix = len(key) == length and strip_variant(key).startswith(prefix)
+        if has_prefix and any(map(key.__contains__, parts)):
             keys.append(key)
     return taken[limit] if len(taken) > limit else len(offsets), keys
 
 
+@lru_cache(16)
+def _plan_match(
+    prefix: bytes, globs: tuple[bytes, ...]
+) -> tuple[tuple[bytes, ...], Callable[[bytes], object]]:
+    """Return the *parts* for `select_keys`, and the test of the keys that it finds."""
+    if globs:
+        parts = tuple(find_literal_part(glob, prefix) for glob in globs)
+        return parts, compile_glob(*globs).fullmatch
+    # The other keys are internal.
+    return (b"",), (lambda key: key[:1] > b"\0") if prefix == ALL_KEYS else bool
+
+
 def list_keys(
-    store: Store, prefix: bytes, cursor: int, now: float, *, any_state: bool = False
+    store: Store,
+    prefix: bytes,
+    cursor: int,
+    now: float,
+    *,
+    globs: tuple[bytes, ...] = (),
+    any_state: bool = False,
 ) -> StoreSteps[tuple[int, list[bytes]]]:
     """Return some of the keys that begin with *prefix*.
 
@@ -75,6 +98,8 @@ def list_keys(
         prefix: of full keys without their variant, or `ALL_KEYS`.
         cursor: 0, or the cursor from the previous call.
         now: monotonic seconds.
+        globs: if there are any, a full key must match one of them. No other entry is
+            looked up.
         any_state: whether to include the copies of partitions that others serve, and
             invalidated entries. That saves a lookup for each key.
 
@@ -86,35 +111,44 @@ def list_keys(
     """
     segments, shift = len(store.segments), store.shift - 64 + _CURSOR_BITS
     number, position = cursor >> shift, cursor & (1 << shift) - 1
-    if number >= segments:
-        return 0, []
-    found: list[bytes] = []
     start = b"" if prefix == ALL_KEYS else prefix
+    parts, matches = _plan_match(prefix, globs)
+    keys_left, slots_left = ENTRIES_PER_STEP, SLOTS_PER_STEP
+    keys: list[bytes] = []
+    found: list[bytes] = []
 
-    def is_listed(entries: Entries, key: bytes) -> bool:
-        hashed = key_hash(key)
-        is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
-        return not is_copy and bool(entries.live_version(key, hashed, now))
-
-    def scan() -> None:
-        nonlocal position
+    def open_segment() -> tuple[mmap, Entries]:
         memory = store.headers[number].obj
         assert isinstance(memory, mmap)
-        entries = Entries(store.shared, memory)
+        return memory, Entries(store.shared, memory)
+
+    def select() -> None:
+        nonlocal position, keys, keys_left, slots_left
+        memory, entries = open_segment()
         step = Scan(entries.words, shift, now)
         slot, used = step.decode(position) or 0, entries.index.count_sets() * WAYS
         whole, layout = memoryview(memory), entries.layout
-        slots = whole[layout.index_at :][
-            8 * slot : 8 * min(slot + SLOTS_PER_STEP, used)
-        ]
+        slots = whole[layout.index_at :][8 * slot : 8 * min(slot + slots_left, used)]
         units = whole[layout.units_at : layout.total]
-        end, keys = select_keys(slots, units, start, ENTRIES_PER_STEP, now)
-        if prefix == ALL_KEYS:
-            keys = [key for key in keys if key[:1] > b"\0"]  # The others are internal.
-        found.extend(keys if any_state else filter(partial(is_listed, entries), keys))
+        end, keys = select_keys(slots, units, start, keys_left, now, parts)
         position = step.encode(slot + end) if slot + end < used else 0
+        keys_left, slots_left = keys_left - len(keys), slots_left - end
 
-    yield from store.with_segment_lock(number, scan)
-    if position:
-        return number << shift | position, found
-    return (number + 1 << shift if number + 1 < segments else 0), found
+    def add_served() -> None:
+        _, entries = open_segment()
+        for key, hashed in zip(keys, map(key_hash, keys), strict=True):
+            is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
+            if not is_copy and entries.live_version(key, hashed, now):
+                found.append(key)
+
+    while number < segments and keys_left > 0 and slots_left > 0:
+        yield from store.with_segment_lock(number, select)
+        keys = [*filter(matches, keys)]  # A glob can be slow, so it holds no lock.
+        if any_state:
+            found += keys
+        elif keys:
+            yield from store.with_segment_lock(number, add_served)
+        if position:
+            break
+        number += 1
+    return (number << shift | position if number < segments else 0), found

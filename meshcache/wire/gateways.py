@@ -25,6 +25,20 @@ class ListStoredKeys(NamedTuple):
     cursor: U64
 
 
+class ListMatchingKeys(NamedTuple):
+    """As `ListKeys`, or with `any_state` as `ListStoredKeys`. Since revision 9.
+
+    If there are `globs`, only the keys that match one of them are listed.
+    """
+
+    rid: U64
+    epoch: U64
+    prefix: Key
+    cursor: U64
+    globs: Annotated[tuple[Blob, ...], Bound(0, 8)]
+    any_state: bool
+
+
 class Listed(NamedTuple):
     """The reply to `ListKeys`: keys, and the next cursor, which is 0 at the end."""
 
@@ -40,11 +54,12 @@ class Publish(NamedTuple):
     message: Blob
 
 
-Gateway: TypeAlias = ListKeys | ListStoredKeys | Listed | Publish
+Gateway: TypeAlias = ListKeys | ListStoredKeys | ListMatchingKeys | Listed | Publish
 
 GATEWAYS: Final[dict[int, type[Gateway]]] = {
     26: ListKeys,
     60: ListStoredKeys,
+    117: ListMatchingKeys,
     42: Listed,
     48: Publish,
 }

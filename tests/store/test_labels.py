@@ -7,7 +7,12 @@ from hypothesis import strategies as st
 
 from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash
 from meshcache.host.stores import open_private_store
-from meshcache.patterns import compile_glob, find_literal_prefix
+from meshcache.patterns import (
+    compile_glob,
+    escape_literal,
+    find_literal_part,
+    find_literal_prefix,
+)
 from meshcache.store.labels import make_label, may_start_with
 from meshcache.store.layout import ROW_WORDS, Row
 from tests.host.test_stores import done, opened
@@ -45,6 +50,26 @@ def test_a_matching_key_has_the_literal_prefix(glob, other):
     for key in filter(compile_glob(glob).fullmatch, keys):
         assert key.startswith(find_literal_prefix(glob))
         assert key.startswith(find_literal_prefix(other, glob))
+
+
+@given(TEXT, TEXT)
+def test_a_matching_key_contains_the_literal_part(glob, other):
+    keys = other, glob, glob.replace(b"\\", b""), glob.replace(b"*", other)
+    for key in filter(compile_glob(glob).fullmatch, keys):
+        assert find_literal_part(glob, b"") in key
+        assert find_literal_part(glob, find_literal_prefix(glob)) in key
+
+
+def test_the_literal_part_is_the_longest_that_the_prefix_leaves():
+    assert b"us*er" == find_literal_part(rb"shop:1:*a[0-99999]us\*er?b", b"shop:1:")
+
+
+@given(TEXT, TEXT)
+def test_an_escaped_literal_matches_only_itself(text, other):
+    matches = compile_glob(escape_literal(text)).fullmatch
+
+    assert matches(text)
+    assert (other == text) == bool(matches(other))
 
 
 def test_patterns_share_the_longest_common_prefix():

@@ -1,30 +1,61 @@
-"""A delete by pattern is cheap, and still counts only the entries that existed."""
+"""A pattern looks up only the keys that match it, and counts only those that exist."""
 
 from __future__ import annotations
 
+import pytest
+
 import meshcache
-from meshcache.integrations.keys import delete_keys
+from meshcache.integrations.keys import delete_keys, find_keys
+from meshcache.store import listing
 from meshcache.store.entries import Entries
 from meshcache.testing import isolated, time_travel
 
 
-def test_a_delete_by_pattern_looks_up_no_key_that_does_not_match(monkeypatch):
+@pytest.fixture
+def cache():
+    with isolated(), time_travel() as clock:
+        cache = meshcache.Cache("c")
+        cache.set_many({f"{number}:user:page": 1 for number in range(100)})
+        cache.set_many({"live:user": 1, "deleted:user": 1})
+        cache.set("expired:user", 1, ttl=1)
+        cache.set("invalidated:user", 1, tags="old")
+        cache.delete("deleted:user"), cache.invalidate_tags("old"), clock.advance(2)
+        yield cache
+
+
+def record_lookups(monkeypatch):
     looked_up, live_version = [], Entries.live_version
 
     def record(entries, key, *rest):
         looked_up.append(key)
         return live_version(entries, key, *rest)
 
-    with isolated(), time_travel() as clock:
-        cache = meshcache.Cache("c")
-        cache.set_many({f"{number}:page": 1 for number in range(100)})
-        cache.set_many({"live:user": 1, "deleted:user": 1})
-        cache.set("expired:user", 1, ttl=1)
-        cache.set("invalidated:user", 1, tags="old")
-        cache.delete("deleted:user"), cache.invalidate_tags("old"), clock.advance(2)
-        monkeypatch.setattr(Entries, "live_version", record)
+    monkeypatch.setattr(Entries, "live_version", record)
+    return looked_up
 
-        assert 1 == delete_keys(cache, "*:user")
-        assert not any(b"page" in key for key in looked_up)
-        assert "live:user" not in cache
-        assert "7:page" in cache
+
+def test_a_delete_by_pattern_looks_up_no_key_that_does_not_match(cache, monkeypatch):
+    looked_up = record_lookups(monkeypatch)
+
+    assert 1 == delete_keys(cache, "*:user")
+    assert not any(b"page" in key for key in looked_up)
+    assert "live:user" not in cache
+    assert "7:user:page" in cache
+
+
+def test_a_listing_looks_up_no_key_that_does_not_match(cache, monkeypatch):
+    looked_up = record_lookups(monkeypatch)
+
+    assert ["live:user"] == [*find_keys(cache, "*:user")]
+    assert looked_up
+    assert not any(b"page" in key for key in looked_up)
+
+
+@pytest.mark.parametrize(("entries", "slots"), [(1, 10**7), (7, 10**7), (1024, 5000)])
+def test_short_steps_list_each_key_once(cache, monkeypatch, entries, slots):
+    monkeypatch.setattr(listing, "ENTRIES_PER_STEP", entries)
+    monkeypatch.setattr(listing, "SLOTS_PER_STEP", slots)
+    cache.set_many({f"other:{number}": 1 for number in range(500)})
+
+    expected = [f"{number}:user:page" for number in range(7, 100, 10)]
+    assert sorted(expected) == sorted(find_keys(cache, "*7:user:p?ge"))

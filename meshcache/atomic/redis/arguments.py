@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Final
 
 from meshcache.atomic.record import MAX_TTL_MS, CommandError
-from meshcache.patterns import compile_glob
 
 _MAX_PATTERN_BYTES: Final = 16_384
 
@@ -83,8 +81,8 @@ def parse_cursor(text: bytes) -> int:
 
 def parse_scan_options(
     options: list[bytes], *, allow_type: bool = False
-) -> tuple[Callable[[bytes], object], bytes | None]:
-    """Return the MATCH predicate and the TYPE. COUNT is only a hint, and is ignored."""
+) -> tuple[bytes, bytes | None]:
+    """Return the MATCH pattern and the TYPE. COUNT is only a hint, and is ignored."""
     pattern, type_name = b"*", None
     for name, value in zip(options[::2], options[1::2], strict=False):
         if name.upper() == b"MATCH":
@@ -95,7 +93,7 @@ def parse_scan_options(
             raise CommandError(SYNTAX_ERROR)
     if len(options) % 2:
         raise CommandError(SYNTAX_ERROR)
-    return compile_glob(check_pattern(pattern)).fullmatch, type_name
+    return check_pattern(pattern), type_name
 
 
 def check_pattern(pattern: bytes) -> bytes:

@@ -18,6 +18,7 @@ from meshcache.atomic.redis.arguments import (
     parse_scan_options,
 )
 from meshcache.atomic.table import CommandTable, Request
+from meshcache.patterns import compile_glob
 
 COMMANDS: Final = CommandTable()
 
@@ -131,6 +132,7 @@ def hscan(record: Record, request: Request) -> bytes:
     """Return all matching fields in one page, as Redis does for a small hash."""
     parse_cursor(request[2])
     fields = _read_hash(record)
-    matches, _ = parse_scan_options(request[3:] if fields else [])
+    pattern, _ = parse_scan_options(request[3:] if fields else [])
+    matches = compile_glob(pattern).fullmatch
     page = chain.from_iterable(pair for pair in fields.items() if matches(pair[0]))
     return resp.array([resp.bulk(b"0"), resp.bulk_array(page)])

@@ -15,6 +15,7 @@ from meshcache.atomic.redis.arguments import (
     parse_scan_options,
 )
 from meshcache.atomic.table import CommandTable, Request
+from meshcache.patterns import compile_glob
 
 COMMANDS: Final = CommandTable()
 
@@ -84,5 +85,6 @@ def sscan(record: Record, request: Request) -> bytes:
     """Return all matching members in one page, as Redis does for a small set."""
     parse_cursor(request[2])
     members = _read_set(record)
-    matches, _ = parse_scan_options(request[3:] if members else [])
+    pattern, _ = parse_scan_options(request[3:] if members else [])
+    matches = compile_glob(pattern).fullmatch
     return resp.array([resp.bulk(b"0"), resp.bulk_array(filter(matches, members))])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from typing import Final
 
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
@@ -11,19 +11,26 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Task
 from meshcache.store.access import LockUnavailable
 from meshcache.store.listing import list_keys
-from meshcache.wire.gateways import ListStoredKeys
-from meshcache.wire.messages import Listed, ListKeys, Reason, Refused
+from meshcache.wire.gateways import ListMatchingKeys, ListStoredKeys
+from meshcache.wire.messages import Data, Listed, ListKeys, Reason, Refused
 from meshcache.wire.outgoing import Route
+
+_MATCHING_REVISION: Final = 9
 
 
 def request_listing(
     context: Context, cluster: Cluster, ticket: Ticket, op: FindKeys
 ) -> Task[None]:
     """Request a page from a host. The outcome is `Closed` if it does not reply."""
-    kind = ListStoredKeys if op.any_state else ListKeys
-    request = partial(kind, prefix=op.prefix, cursor=op.cursor)
     peer = cluster.peers.find_usable(op.host_id)
-    answer = peer and (yield from cluster.calls.ask(peer, request))
+
+    def build(rid: int, epoch: int) -> Data:
+        fields = rid, epoch, op.prefix, op.cursor
+        if peer and peer.member.revision >= _MATCHING_REVISION:
+            return ListMatchingKeys(*fields, op.globs, op.any_state)
+        return ListStoredKeys(*fields) if op.any_state else ListKeys(*fields)
+
+    answer = peer and (yield from cluster.calls.ask(peer, build))
     if isinstance(answer, Listed):
         context.complete(ticket, Listing(answer.cursor, answer.keys))
     else:
@@ -34,16 +41,20 @@ def serve_listing(
     context: Context,
     manager: PartitionManager,
     route: Route,
-    message: ListKeys | ListStoredKeys,
+    message: ListKeys | ListStoredKeys | ListMatchingKeys,
 ) -> Task[None]:
     """Reply with a page of this host's keys."""
+    globs, any_state = tuple[bytes, ...](), isinstance(message, ListStoredKeys)
+    if isinstance(message, ListMatchingKeys):
+        globs, any_state = message.globs, message.any_state
     try:
         cursor, keys = yield from list_keys(
             manager.store,
             message.prefix,
             message.cursor,
             context.now,
-            any_state=isinstance(message, ListStoredKeys),
+            globs=globs,
+            any_state=any_state,
         )
     except LockUnavailable:
         context.reply(route, Refused(message.rid, Reason.OVERLOADED))

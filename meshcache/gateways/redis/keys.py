@@ -37,7 +37,6 @@ from meshcache.gateways.redis.gateway import DATABASES
 from meshcache.gateways.redis.session import Session
 from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
-from meshcache.patterns import compile_glob
 from meshcache.wire.fields import NO_EXPIRY
 
 _KEY_VALUE_PAIRS: Final = KeySpec(1, -1, 2)
@@ -193,9 +192,8 @@ def _filter_by_shard(session: Session, keys: list[bytes]) -> list[bytes]:
 
 
 def _find_matching(session: Session, pattern: bytes) -> Steps[list[bytes]]:
-    matches = compile_glob(check_pattern(pattern)).fullmatch
-    keys = _filter_by_shard(session, (yield from session.keyspace.list_keys()))
-    return list(filter(matches, keys))
+    keys = yield from session.keyspace.list_keys(check_pattern(pattern))
+    return _filter_by_shard(session, keys)
 
 
 def delete_matching(session: Session, pattern: bytes) -> Steps[int]:
@@ -216,9 +214,9 @@ def dbsize(session: Session, request: Request) -> Steps[bytes]:
 @command("scan", -2, "readonly")
 def scan(session: Session, request: Request) -> Steps[bytes]:
     cursor = parse_cursor(request[1])
-    matches, type_name = parse_scan_options(request[2:], allow_type=True)
-    cursor, page = yield from session.keyspace.scan(cursor)
-    keys = list(filter(matches, _filter_by_shard(session, page)))
+    pattern, type_name = parse_scan_options(request[2:], allow_type=True)
+    cursor, page = yield from session.keyspace.scan(cursor, pattern)
+    keys = _filter_by_shard(session, page)
     if type_name is not None:
         pairs = zip(keys, (yield from session.read_types(keys)), strict=True)
         keys = [key for key, name in pairs if name.encode() == type_name]
