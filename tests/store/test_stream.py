@@ -17,7 +17,7 @@ from meshcache.hashing import (
 )
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
-from meshcache.store.layout import MAIN, Ring, SharedHeader, Words
+from meshcache.store.layout import MAIN, SMALL, Ring, SharedHeader, Words
 from meshcache.store.partitions import STATE_BITS, State, pack
 from meshcache.store.recovery.purge import _view_entries, accept_changes, expire
 from meshcache.store.stream import (
@@ -311,3 +311,20 @@ def test_a_full_backup_does_not_ask_for_skipped_records_again(backup):
     _, skipped = push(backup, EVERY_KEY, VERSION - 1, size=8000)
 
     assert skipped == 1
+
+
+@pytest.mark.parametrize("value_bytes", [20_000, 100_000])
+def test_large_writes_share_a_push_that_is_due_long_before_the_log_is_lost(value_bytes):
+    store = make_store(State.HELD, 128 << 20)
+    reader, value = StreamReader(store, always_logged=True), bytes(value_bytes)
+    words = store.headers[0]
+    while words[SMALL + Ring.HEAD] < 2 * words[Words.SMALL_BYTES]:  # A lap has begun.
+        write(store, KEYS[0], value)
+    reader.schedule_push(is_urgent=False)
+    cursor, due = reader.read_head(0), []
+
+    while not reader.is_lost(0, cursor):
+        write(store, KEYS[0], value)
+        due.append(reader.is_push_due())
+
+    assert 0.2 < due.count(False) / len(due) < 0.3
