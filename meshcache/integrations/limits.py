@@ -29,7 +29,7 @@ from meshcache.model import State
 from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.region import NodeSource
 from meshcache.operations.steps import Steps, arun, run
-from meshcache.operations.writes import write_one
+from meshcache.operations.writes import WriteOne, write_blocking, write_one
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.reserves import reserve_automatically
@@ -125,6 +125,8 @@ def _find_end(entry: CacheEntry | None) -> float:
 class _Common:
     """The part of a storage that is the same for threads and tasks."""
 
+    _write: WriteOne
+
     def __init__(
         self,
         uri: str = "meshcache://",
@@ -193,7 +195,7 @@ class _Common:
             value = region.codec.encode(state)
             item = region.make_item(runtime, key, value, region.ttl_ms(ttl))
             item = item._replace(when=entry.version if entry else 0)
-            written = yield from write_one(region, runtime, Verb.SET, item)
+            written = yield from self._write(region, runtime, Verb.SET, item)
             if written.status is Status.HIT:
                 return result
             end = end or monotonic() + CONFLICT_TIMEOUT
@@ -227,6 +229,7 @@ class MeshStorage(
     """
 
     STORAGE_SCHEME = ["meshcache"]  # noqa: RUF012 - as in `limits`
+    _write = staticmethod(write_blocking)
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to a fixed window, which begins with its first hit that has a cost."""
@@ -285,6 +288,7 @@ class AsyncMeshStorage(
     """The storage for `async+meshcache://`. It shares the limits of `MeshStorage`."""
 
     STORAGE_SCHEME = ["async+meshcache"]  # noqa: RUF012 - as in `limits`
+    _write = staticmethod(write_one)
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to a fixed window, which begins with its first hit that has a cost."""

@@ -32,10 +32,10 @@ from meshcache.operations.outages import get_outage_timeout
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
-from meshcache.operations.writes import undo_later, write_one
+from meshcache.operations.writes import WriteOne, undo_later, write_blocking, write_one
 from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.changes import DONE, WriteResult
+from meshcache.store.changes import DONE
 from meshcache.wire.messages import Change, Status, Verb, When
 
 LOCK_CACHE: Final = "meshcache.locks"
@@ -122,7 +122,9 @@ class Lock:
         try:
             for delay in delays:
                 runtime = self._region.attached()
-                if run(runtime, self._try_acquire(runtime, delay, call)):
+                if run(
+                    runtime, self._try_acquire(runtime, delay, call, write_blocking)
+                ):
                     return True
         except BaseException:
             self._undo_call(call)
@@ -135,7 +137,9 @@ class Lock:
         try:
             for delay in delays:
                 runtime = self._region.attached()
-                if await arun(runtime, self._try_acquire(runtime, delay, call)):
+                if await arun(
+                    runtime, self._try_acquire(runtime, delay, call, write_one)
+                ):
                     return True
         except BaseException:
             self._undo_call(call)
@@ -167,7 +171,7 @@ class Lock:
         grant = self._grant
         try:
             runtime = self._region.attached()
-            run(runtime, self._release(runtime, force=force))
+            run(runtime, self._release(runtime, write_blocking, force=force))
         except BaseException as error:
             if grant and not isinstance(error, MeshCacheError | GeneratorExit):
                 self._give_up(grant)
@@ -178,7 +182,7 @@ class Lock:
         grant = self._grant
         try:
             runtime = self._region.attached()
-            await arun(runtime, self._release(runtime, force=force))
+            await arun(runtime, self._release(runtime, write_one, force=force))
         except BaseException as error:
             if grant and not isinstance(error, MeshCacheError | GeneratorExit):
                 self._give_up(grant)
@@ -269,7 +273,7 @@ class Lock:
             delay = min(2 * delay, MAX_RETRY_DELAY)
 
     def _try_acquire(
-        self, runtime: Runtime | None, delay: float, call: object
+        self, runtime: Runtime | None, delay: float, call: object, write: WriteOne
     ) -> Steps[bool]:
         if delay:
             yield ChosenDelay(delay)
@@ -279,7 +283,8 @@ class Lock:
         if not is_admitted:
             return False
         try:
-            self._grant = grant = yield from self._request_grant(runtime, holder, call)
+            request = self._request_grant(runtime, holder, call, write)
+            self._grant = grant = yield from request
         except PeerTimeout:  # The entry may have been written.
             assert runtime is not None
             with suppress(MeshCacheError):
@@ -303,9 +308,10 @@ class Lock:
         yield from write_one(region, runtime, Verb.DELETE, item)
 
     def _request_grant(
-        self, runtime: Runtime | None, holder: bytes, call: object
+        self, runtime: Runtime | None, holder: bytes, call: object, write: WriteOne
     ) -> Steps[_Grant | None]:
-        add = self._write(runtime, Verb.SET, When.NOTHING, holder, self._ttl)
+        item = self._make_item(runtime, When.NOTHING, holder, self._ttl)
+        add = write(self._region, runtime, Verb.SET, item)
         if (result := (yield from add)).status is not Status.HIT:
             return None
         # Without a runtime, MESHCACHE_DISABLE is set.
@@ -314,19 +320,22 @@ class Lock:
 
     def _extend(self, runtime: Runtime | None, ttl: Ttl) -> Steps[None]:
         seconds = self._ttl if isinstance(ttl, Unset) else _check_ttl(ttl)
-        return self._write_if_held(runtime, self._grant, Verb.TOUCH, seconds)
+        return self._write_if_held(runtime, self._grant, Verb.TOUCH, seconds, write_one)
 
-    def _release(self, runtime: Runtime | None, *, force: bool) -> Steps[None]:
+    def _release(
+        self, runtime: Runtime | None, write: WriteOne, *, force: bool
+    ) -> Steps[None]:
         grant, self._grant = self._grant, None
         if grant is not None:
             self._in_use.release()
         if force:
             # Conditional, or the outbox could deliver it late, to the next holder.
-            yield from self._write(runtime, Verb.DELETE, When.SOMETHING, b"")
+            item = self._make_item(runtime, When.SOMETHING, b"", 0)
+            yield from write(self._region, runtime, Verb.DELETE, item)
             return
         grant, self._unreleased = grant or self._unreleased, None
         try:
-            yield from self._write_if_held(runtime, grant, Verb.DELETE, 0)
+            yield from self._write_if_held(runtime, grant, Verb.DELETE, 0, write)
         except PeerUnavailable:
             self._unreleased = grant
             raise
@@ -337,10 +346,12 @@ class Lock:
         grant: _Grant | None,
         verb: Verb,
         ttl: float | None,
+        write: WriteOne,
     ) -> Steps[None]:
         if grant is None:
             raise LockNotHeld(f"{self!r} is not acquired; call acquire() first")
-        held = yield from self._write(runtime, verb, When.SAME, grant.holder, ttl)
+        item = self._make_item(runtime, When.SAME, grant.holder, ttl)
+        held = yield from write(self._region, runtime, verb, item)
         if held != DONE and runtime is not None:
             raise LockNotHeld(
                 f"{self!r} expired or was lost with its host, and another caller may "
@@ -349,17 +360,6 @@ class Lock:
 
     def _read(self, runtime: Runtime | None) -> Steps[CacheEntry | None]:
         return read_entry(self._region, runtime, self._key)
-
-    def _write(
-        self,
-        runtime: Runtime | None,
-        verb: Verb,
-        when: int,
-        holder: bytes,
-        ttl: float | None = 0,
-    ) -> Steps[WriteResult]:
-        item = self._make_item(runtime, when, holder, ttl)
-        return write_one(self._region, runtime, verb, item)
 
     def _make_item(
         self, runtime: Runtime | None, when: int, holder: bytes, ttl: float | None

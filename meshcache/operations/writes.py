@@ -17,7 +17,7 @@ stops waiting goes on in the background (`shielding`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress, repeat
 from time import perf_counter
 from typing import Final, TypeAlias, TypeVar, final
@@ -99,6 +99,11 @@ Results: TypeAlias = list[WriteResult | Unreached]
 
 IndexedResult: TypeAlias = tuple[int, Change, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
+
+WriteOne: TypeAlias = Callable[
+    [Region, Runtime | None, Verb, Change], Steps[WriteResult]
+]
+"""`write_one`, or the quicker `write_blocking`."""
 
 IN_DOUBT: Final = Unreached("", unknown=True)
 
@@ -510,6 +515,14 @@ def write_one(
     return resolve_result(region, verb, item, result)
 
 
+def write_blocking(
+    region: Region, runtime: Runtime | None, verb: Verb, item: Change
+) -> Steps[WriteResult]:
+    """Do `write_one` by `run_write`, in steps that a thread runs without a shield."""
+    yield from ()
+    return run_write(region, runtime, verb, item)
+
+
 def _count(region: Region, verb: Verb, item: Change) -> None:
     if item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM:
         region.counters.writes()
@@ -646,10 +659,12 @@ def delete_many(
     """Delete many keys, and return how many existed."""
     columns = keys, [None] * len(keys), [0.0] * len(keys)
     count, checks = yield from write_many(region, runtime, Verb.DELETE, *columns)
-    results = [
-        resolve_result(region, Verb.DELETE, item, one) for _, item, one in checks
-    ]
-    return count + sum(result.status is Status.HIT for result in results)
+    for _, item, result in checks:
+        if type(result) is not WriteResult or result.status > Status.HIT:
+            resolve_result(region, Verb.DELETE, item, result)
+        elif result.status is Status.HIT:
+            count += 1
+    return count
 
 
 def back_up_entries(region: Region, runtime: Runtime, keys: list[bytes]) -> Steps[None]:

@@ -102,7 +102,7 @@ def test_a_failed_release_can_be_repeated(solo, name, monkeypatch):
     lock = solo.cache(name).lock("job", None)
     lock.acquire()
     with monkeypatch.context() as patch:
-        patch.setattr("meshcache.operations.lock.write_one", fail)
+        patch.setattr("meshcache.operations.lock.write_blocking", fail)
         with pytest.raises(PeerUnavailable):
             lock.release()
     lock.release()

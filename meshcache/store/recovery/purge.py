@@ -161,11 +161,12 @@ def update_backup(store: Store, change: Change, clock: Clock) -> StoreSteps[bool
         False if the value may be older than a removal that is forgotten.
     """
     key, value, ttl_ms, _, version = change
-    state = store.shared.get_state(partition_of(key_hash(key)))
-    if version >= Code.VERSION and state in {State.BACKUP, State.LEAVING}:
+    hashed = key_hash(key)
+    state = store.shared.get_state(partition_of(hashed))
+    if version >= Code.VERSION and (state is State.BACKUP or state is State.LEAVING):
         expires = expiry_of(ttl_ms, clock.now) if ttl_ms else 0.0
         code = yield from store.merge((key, value, version, expires), *clock)
-        store.check_log(key_hash(key) >> store.shift)
+        store.check_log(hashed >> store.shift)
         if code == Code.TOO_LARGE:  # The older value must go all the same.
             yield from _retire(store, [key])
         return code != Code.LATE
