@@ -361,11 +361,8 @@ reply_stored(reply *to, const shelf *from, request *of, const lease *by)
 }
 
 static int
-reply_fill(reply *to, const shelf *from, const char *start, size_t size, double now)
+reply_filled(reply *to, const shelf *from, const string *of, double now)
 {
-    string of[3];
-    if (!request_split(start, size, of, 3) || of[0].size != FILL_BYTES)
-        return 0;
     lease by = {GET(int64_t, of[0].at), GET(uint64_t, of[0].at + 8),
                 GET(uint64_t, of[0].at + 16)};
     double seconds = GET(double, of[0].at + LEASE_BYTES);
@@ -380,8 +377,7 @@ reply_fill(reply *to, const shelf *from, const char *start, size_t size, double 
                     .valued = of[2].size,
                     .now = now,
                     .expires = now + seconds};
-    return 0 <= by.row && by.row < ROWS && seconds > 0 && reply_begin(to, start, 1) &&
-           reply_stored(to, from, &load, &by);
+    return 0 <= by.row && by.row < ROWS && seconds > 0 && reply_stored(to, from, &load, &by);
 }
 
 /* Parse the string at *AT and move past it; 0 if it is not whole. */
@@ -395,6 +391,31 @@ request_next(const char **at, const char *end, string *next)
         return 0;
     *at = next->at + next->size;
     return 1;
+}
+
+/* Store a request's values, up to the first that is for Python; 0 if none was stored. */
+static int
+reply_fill(reply *to, const shelf *from, const char *start, size_t size, double now)
+{
+    const char *at = start + REQUEST_HEAD, *end = start + size;
+    int count = GET(uint16_t, start + 2), done = 0;
+    string of[3] = {{0}};
+    for (int each = 0; each < count; each++)
+        if (!request_next(&at, end, of) || (each % 3 == 0 && of->size != FILL_BYTES))
+            return 0;
+    if (at != end || count % 3 || !reply_begin(to, start, 0))
+        return 0;
+    for (at = start + REQUEST_HEAD; done < count / 3; done++) {
+        size_t used = to->used;
+        for (int each = 0; each < 3; each++)
+            request_next(&at, end, of + each);
+        if (!reply_filled(to, from, of, now)) {
+            to->used = used;
+            break;
+        }
+    }
+    PUT(uint16_t, to->start + 2, (uint16_t)done);
+    return done > 0;
 }
 
 /* Parse the change at *AT and move past it; 0 if it is malformed. */

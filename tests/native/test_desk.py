@@ -222,6 +222,26 @@ def test_a_miss_grants_a_lease_and_its_fill_is_stored(office, store):
     assert make_label(MISSING, (3, 4)) == label
 
 
+@pytest.mark.parametrize("stored", [1, 2, 3])
+def test_a_fill_stores_its_values_up_to_the_first_that_needs_python(
+    office, store, stored
+):
+    keys, strings = [b"c\0new%d" % number for number in range(3)], []
+    for number, (_, lent) in enumerate(take(office, *keys)):
+        seconds = 0.0 if number == stored else 60.0
+        strings += (
+            encode_fill(decode_lease(lent), seconds),
+            keys[number],
+            b"%d" % number,
+        )
+
+    reply = decode_reply(office.ask(encode_request(FILL, 8, EPOCH, strings)))
+
+    assert [(HIT, b"", 0, 0, NEVER)] * stored == [*reply.items]
+    expected = [b"0", b"1", b"2"][:stored] + [None] * (3 - stored)
+    assert expected == [held(store, key) for key in keys]
+
+
 def test_fills_and_sets_are_stored_and_acknowledged(office, store):
     ((_, lent),) = take(office, MISSING)
     (brought,) = decode_reply(bring(office, decode_lease(lent))).items
@@ -359,6 +379,8 @@ def test_a_malformed_request_falls_back_to_python(office, store):
     for kind, strings in (
         (FILL, ()),
         (FILL, (encode_fill(lease, 1.0), MISSING)),
+        (FILL, (encode_fill(lease, 1.0), MISSING, b"v", encode_fill(lease, 1.0))),
+        (FILL, (encode_fill(lease, 1.0), MISSING, b"v", b"", OTHER, b"v")),
         (WRITE, (b"\0",)),
         (WRITE, (b"\4", whole)),
         (WRITE, (b"\0", whole[:-1])),

@@ -73,7 +73,7 @@ from meshcache.wire.requests import (
     check_key,
     decode_backup_terms,
     decode_deadline,
-    decode_fill,
+    decode_fills,
     decode_head,
     decode_invalidations,
     decode_lease_request,
@@ -419,25 +419,22 @@ class RequestHandler:
                 yield BUSY, b"", 0, generation, 0.0
 
     def _fill(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
-        header, key, value = request.strings
-        lease, seconds = decode_fill(header)
-        hashed = key_hash(check_key(key))
-        if (
-            not -1 <= lease.row < ROWS
-            or len(value) > self._context.config.max_value_bytes
-        ):
-            return
-        times = now + seconds if seconds else 0.0, *self._clock(now)
-        outcome = encode_outcome(VALUE, key, value)
-        store = self._store
-        is_posted = bool(seconds) and store.may_post(key, value, now)
-        end = value, *times, outcome
-        code = _try_now(store.finish(lease, key, hashed, *end, is_posted=is_posted))
-        if code is not None and is_posted and code >= Code.VERSION:
-            hosts = store.backups.list_awaited(partition_of(hashed))
-            yield HIT, encode_stores(hosts), code, 0, NEVER
-        elif code is not None:
-            yield HIT, b"", 0, 0, NEVER
+        store, clock = self._store, self._clock(now)
+        max_bytes = self._context.config.max_value_bytes
+        for lease, seconds, key, value in decode_fills(request.strings):
+            if not -1 <= lease.row < ROWS or len(value) > max_bytes:
+                return
+            hashed, outcome = key_hash(key), encode_outcome(VALUE, key, value)
+            is_posted = bool(seconds) and store.may_post(key, value, now)
+            end = value, now + seconds if seconds else 0.0, *clock, outcome
+            code = _try_now(store.finish(lease, key, hashed, *end, is_posted=is_posted))
+            if code is None:
+                return
+            if is_posted and code >= Code.VERSION:
+                hosts = store.backups.list_awaited(hashed >> PARTITION_SHIFT)
+                yield HIT, encode_stores(hosts), code, 0, NEVER
+            else:
+                yield HIT, b"", 0, 0, NEVER
 
     def _fail(self, _: Route, request: Request, now: float) -> Iterator[ReplyItem]:
         store = self._store

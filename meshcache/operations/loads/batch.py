@@ -2,9 +2,10 @@
 
 Each key still has one load at a time in the cluster, shared with single reads. A batch
 first gets the stored values and the free leases, with one request per owner. It loads
-the leased keys, and only then waits for those that others are loading; otherwise two
-batches could wait for each other. If one of those loads stores nothing, the batch stops
-waiting, and loads all that it still lacks with one more call.
+the leased keys and sends their values together. Only then does it wait for those that
+others are loading; otherwise two batches could wait for each other. If one of those
+loads stores nothing, the batch stops waiting, and loads all that it still lacks with
+one more call.
 
 With a `soft_timeout`, keys that have a stale value are loaded together in the
 background, and the stale values are returned if that takes too long.
@@ -46,6 +47,7 @@ from meshcache.operations.loads.lease import (
     fail_loads,
     may_serve_stale,
     run_loader,
+    send_results,
 )
 from meshcache.operations.loads.single import (
     Deferred,
@@ -303,7 +305,9 @@ class _BatchLoad:
         for key in missing:
             where = key.near_key, key.op.key, key.op.hashed
             cached = host_value(self.region, runtime, *where)
-            if not self._try_use(key, cached):
+            if cached is None:
+                unknown.append(key)
+            elif not self._try_use(key, cached):
                 unknown.append(key._replace(old=cached))
         late, unknown = self._split_fallbacks(runtime, unknown)
         if unknown:
@@ -445,6 +449,7 @@ class _BatchLoad:
                     leased.append(key)
                     context = region, runtime, key.near_key, policy, outcome, key.op
                     lease = leases[key.key] = PendingLoad(*context, self._claims)
+                    lease.is_in_batch = True
                     lease.copy_result = self.batch.call is not None
                     if key.old is not None and not self.read:
                         lease.replaces = key.old.got.version
@@ -509,6 +514,7 @@ class _BatchLoad:
         started = monotonic()
         # The leases of keys that the loader omits pass to their waiters.
         failed: BaseException = Absent()
+        held = [*leases.values()]
         try:
             loaded = yield from self._run_loader(keys, scope, leases)
             self._check_shareable(scope)
@@ -528,8 +534,12 @@ class _BatchLoad:
                     cached = yield from leases[key].complete(cached.value, cost, own)
                     del leases[key]
                 self.found[key] = cached
+            if held:
+                yield from send_results(held)
         except BaseException as error:
             failed = error
+            for each in held:
+                each.leave_to_engine()
             if not (may_serve_stale(error) and self._fall_back(keys, leases)):
                 raise
         finally:

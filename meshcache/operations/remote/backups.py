@@ -12,7 +12,7 @@ that no reader uses that backup (`engine.replication.terms`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, TypeAlias, cast
 
 from meshcache.clock import NEVER, monotonic, time_ns
@@ -108,14 +108,9 @@ def update_backups(
     _add_own_backup(runtime, writes)
     if unread := [each for each in writes if each.must_read and each.hosts]:
         yield from _read_values(runtime, unread, doubtful)
-    groups: _Groups = {}
-    for each in writes:
-        if each.must_read:
-            continue
-        for host in each.hosts or ():
-            groups.setdefault((each.owner, host), []).append(each)
+    groups, started = _group_by_path(writes), monotonic() - waited
     yield from _send_or_skip(
-        runtime, groups, doubtful, monotonic() - waited, are_conditional=are_conditional
+        runtime, groups, doubtful, started, are_conditional=are_conditional
     )
     if unread or doubtful:
         leave_to_stream(
@@ -139,7 +134,7 @@ def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
         return () if try_now(steps) == HIT else None
     if len(write.value or b"") > MAX_SMALL_BYTES:  # The wait allows for no transfer.
         return None
-    if (part := _build_single(runtime, write, host)) is None:
+    if (part := _build_at_once(runtime, [write], host, now)) is None:
         return None
     timeout = find_first_wait(runtime.config.request_timeout)
     (reply,) = runtime.connections.exchange((part,), now + timeout)
@@ -149,36 +144,63 @@ def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
     return (part,)
 
 
-def post_to_backups(runtime: Runtime, load: ExecutedWrite) -> Steps[None]:
-    """Send a loader's result to its backups, without waiting for any of them.
+def post_to_backups(runtime: Runtime, loads: Sequence[ExecutedWrite]) -> Steps[None]:
+    """Send the results of loaders to their backups, without waiting for any of them.
 
-    If a backup then refuses it, the owner's next check brings it there.
+    If a backup then refuses one, the owner's next check brings it there.
     """
-    for host in load.hosts or ():
-        if host == runtime.store.shared.host:
-            changes = [load.make_change(monotonic())]
-            is_sent = try_now(_accept_here(runtime, load.owner, changes, [load])) == HIT
+    mine = runtime.store.shared.host
+    for host, group in _group_posts(loads):
+        now = monotonic()
+        if host == mine:
+            changes = [each.make_change(now) for each in group]
+            steps = _accept_here(runtime, group[0].owner, changes, group)
+            is_sent = try_now(steps) == HIT
         else:
-            part = _build_single(runtime, load, host)
+            part = _build_at_once(runtime, group, host, now)
             is_sent = part is not None and (yield PostRequest(part))
         if not is_sent:
-            leave_to_stream(runtime, [load])
-            if host != runtime.store.shared.host:  # For the next time.
+            leave_to_stream(runtime, group)
+            if host != mine:  # For the next time.
                 lacking = (host_id_of(host),)
                 runtime.notify(ops.SelectUpstreams(lacking, 0.0, is_for_backups=True))
 
 
-def _build_single(
-    runtime: Runtime, write: ExecutedWrite, host: int
+def _group_posts(
+    loads: Sequence[ExecutedWrite],
+) -> Iterator[tuple[int, list[ExecutedWrite]]]:
+    """Yield backup hosts with loads of one owner, in groups too small to block."""
+    for (_, host), writes in _group_by_path(loads).items():
+        first = size = 0
+        for index, each in enumerate(writes):
+            own = requests.CHANGE_BYTES + len(each.key) + len(each.value or b"")
+            if size and size + own > requests.MAX_POSTED_BYTES:
+                yield host, writes[first:index]
+                first, size = index, 0
+            size += own
+        yield host, writes[first:]
+
+
+def _group_by_path(writes: Iterable[ExecutedWrite]) -> _Groups:
+    groups: _Groups = {}
+    for each in writes:
+        if not each.must_read:
+            for host in each.hosts or ():
+                groups.setdefault((each.owner, host), []).append(each)
+    return groups
+
+
+def _build_at_once(
+    runtime: Runtime, writes: list[ExecutedWrite], host: int, now: float
 ) -> PeerRequest | None:
-    """Return the request for a write, if its backup host is known to be at hand."""
+    """Return the request for *writes*, if their backup host is known to be at hand."""
     upstream = runtime.upstreams.by_host.get(host_id_of(host))
     if upstream is None or upstream.gone or upstream.peer.clock is None:
         return None
     if runtime.is_silent(host):
         return None
-    change = requests.encode_change(write.make_change(monotonic()))
-    return _build_request(runtime, upstream, [write], [change])
+    changes = [requests.encode_change(each.make_change(now)) for each in writes]
+    return _build_request(runtime, upstream, writes, changes)
 
 
 def _record_witness(

@@ -5,16 +5,15 @@ If no owner replies, the caller gets `UNSHARED_LOAD` and loads the value for its
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.ops import Selected, SelectLoader
+from meshcache.engine.ops import EndLoad, Selected, SelectLoader
 from meshcache.errors import SerializationError
-from meshcache.hashing import key_hash
 from meshcache.model import host_id_of
 from meshcache.operations.lookups import Keys
 from meshcache.operations.remote.backups import post_to_backups
@@ -25,6 +24,7 @@ from meshcache.operations.remote.reads import (
 )
 from meshcache.operations.remote.retry import (
     MIN_BYTES_PER_SECOND,
+    SLICE_KEYS,
     Attempt,
     IndexedItem,
     find_busy_deadline,
@@ -45,6 +45,7 @@ from meshcache.results import (
 )
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire.fields import expiry_of
 from meshcache.wire.requests import (
     AWAY,
     BUSY,
@@ -123,25 +124,65 @@ def try_acquire_remote(
 
 
 def fill_remote(
-    runtime: Runtime, granted: Granted, key: bytes, value: bytes, seconds: float
-) -> Steps[bool]:
-    """Store a loaded value at the host that granted the lease; return whether done.
+    runtime: Runtime, by_store: dict[int, list[EndLoad]]
+) -> Steps[set[bytes]]:
+    """Store loaded values where their leases are; return the keys that were not taken.
 
-    A lease is valid on that host only, so there is no redirect to follow.
+    A lease is valid on that host only, so there is no redirect to follow. A host that
+    has taken no value of a request is not asked again.
     """
-    upstream = runtime.upstreams.by_host.get(host_id_of(granted.store))
-    if upstream is None or granted.lease is None:
-        return False
-    part = PeerRequest(
-        upstream, FILL, (encode_fill(granted.lease, seconds), key, value)
-    )
-    timeout = runtime.config.request_timeout + len(value) / MIN_BYTES_PER_SECOND
-    (items,) = yield SendRequests([part], (now := monotonic()) + timeout)
-    if items and (version := items[0][2]):
-        place = key, key_hash(key), granted.store, decode_stores(items[0][1])
-        load = ExecutedWrite(*place, version, value, now + seconds, written_at=now)
-        yield from post_to_backups(runtime, load)
-    return bool(items)
+    left: set[bytes] = set()
+    while by_store:
+        sent, parts, size = [], [], 0
+        for store, loads in by_store.items():
+            if upstream := runtime.upstreams.by_host.get(host_id_of(store)):
+                sent.append(loads)
+                parts.append(_build_fill(runtime, upstream, loads))
+                size += sum(map(len, parts[-1].strings))
+            else:
+                left.update(load.key for load in loads)
+        timeout = runtime.config.request_timeout + size / MIN_BYTES_PER_SECOND
+        now, by_store, stored = monotonic(), {}, list[ExecutedWrite]()
+        replies = (yield SendRequests(parts, now + timeout)) if parts else ()
+        for loads, items in zip(sent, replies, strict=True):
+            if not items:
+                left.update(load.key for load in loads)
+                continue
+            stored += _describe_fills(loads, items, now)
+            if len(items) < len(loads):
+                by_store[loads[0].store] = loads[len(items) :]
+        if stored:
+            yield from post_to_backups(runtime, stored)
+    return left
+
+
+def _build_fill(
+    runtime: Runtime, upstream: Upstream, loads: list[EndLoad]
+) -> PeerRequest:
+    """Return the request for as many of *loads* as fit into one."""
+    count = min(SLICE_KEYS, runtime.config.max_batch_keys)
+    if len(loads) > 1 and not upstream.peer.member.takes_many_fills:
+        count = 1
+    strings, room = list[bytes](), runtime.config.max_batch_bytes
+    for _, lease, key, _, value, ttl_ms, _ in loads[:count]:
+        fill = encode_fill(lease, expiry_of(ttl_ms, 0.0)), key, value or b""
+        if (room := room - sum(map(len, fill))) < 0 and strings:
+            break
+        strings += fill
+    return PeerRequest(upstream, FILL, strings)
+
+
+def _describe_fills(
+    loads: list[EndLoad], items: Sequence[ReplyItem], sent_at: float
+) -> Iterator[ExecutedWrite]:
+    """Yield the values that their owner has left to the caller to back up."""
+    for load, (_, hosts, version, _, _) in zip(loads, items, strict=False):
+        if version:
+            place = load.key, load.hashed, load.store, decode_stores(hosts)
+            expires = expiry_of(load.ttl_ms, sent_at)
+            yield ExecutedWrite(
+                *place, version, load.value, expires, written_at=sent_at
+            )
 
 
 def fail_remote(
