@@ -17,7 +17,7 @@ from threading import Event
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, Table, event, inspect, util
+from sqlalchemy import Connection, Engine, Integer, Table, event, inspect, util
 from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.orm.session import _sessions
@@ -408,13 +408,52 @@ def _record_updated_row(
         _record_new_row(mapper, connection, target)
 
 
+class _AttributeNeeded(BaseException):
+    """Passes any `except Exception` in the application's `arguments`."""
+
+
+class _BareRow:
+    """Stands for a row of which only some attributes are known."""
+
+    def __init__(self, attributes: dict[str, Any]) -> None:
+        self.__dict__ = attributes
+
+    def __getattribute__(self, name: str) -> Any:
+        attributes = object.__getattribute__(self, "__dict__")
+        if name not in attributes:
+            raise _AttributeNeeded
+        return attributes[name]
+
+
+def _imitate_row(
+    dependency: Dependency, mapper: Mapper[Any], identity: Any
+) -> _BareRow | None:
+    """Return a row with only its key, if `arguments` returns just that; or else None.
+
+    The database has an integer key exactly as it is given, so that saves a query.
+    """
+    columns, arguments = mapper.primary_key, dependency.arguments
+    is_exact = all(isinstance(column.type, Integer) for column in columns)
+    if not (is_exact and arguments and {*map(type, identity)} == {int}):
+        return None
+    with suppress(_AttributeNeeded, Exception):
+        names = (mapper.get_property_by_column(column).key for column in columns)
+        row = _BareRow(dict(zip(names, identity, strict=True)))
+        if [*arguments(row)] == [*identity]:
+            return row
+    return None
+
+
 def _record_row(mapper: Mapper[Any], connection: Connection, identity: Any) -> None:
     """Record the calls that depend on a row, as the database has it now.
 
     The flushed object may be outdated or expired, and may hold SQL expressions.
     """
 
-    def read_rows() -> Iterator[Any]:
+    def read_rows(dependency: Dependency) -> Iterator[Any]:
+        if (bare := _imitate_row(dependency, mapper, identity)) is not None:
+            yield bare
+            return
         with Session(connection, join_transaction_mode="rollback_only") as reader:
             if (row := reader.get(mapper, identity)) is not None:
                 yield row
@@ -426,7 +465,7 @@ def _record_row(mapper: Mapper[Any], connection: Connection, identity: Any) -> N
         if identity is not None and issubclass(
             mapper.class_, _list_classes(dependency)
         ):
-            calls = transaction.find_calls(dependency, read_rows)
+            calls = transaction.find_calls(dependency, partial(read_rows, dependency))
         transaction.add(dependency, calls or None)
 
 

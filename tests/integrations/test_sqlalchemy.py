@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import wraps
 
 import pytest
@@ -221,6 +221,65 @@ def test_the_function_agrees_with_the_database(engine, change, mode):
     after = check_in_another_thread()
     assert (mode is rolled_back) == (before == after)
     assert after[0] == on_shelf.peek(1)
+
+
+@depends_on(Box, arguments=lambda box: (box.id,))
+@meshcache.memoize
+def has_box(number: int) -> bool:
+    with Session() as session:
+        return session.get(Box, number) is not None
+
+
+@pytest.mark.parametrize(("key", "selects"), [(2, 0), ("2", 1)])
+def test_a_flush_reads_no_row_for_an_integer_key(engine, key, selects):
+    with Session.begin() as session:
+        session.add(Box(id=1))
+    assert [True, False, False] == [*map(has_box, (1, 2, 3))]
+    sent = []
+
+    with Session.begin() as session:
+        box = session.get(Box, 1)
+        assert [] == box.tins == box.liked
+        sa.event.listen(engine, "before_cursor_execute", lambda *a: sent.append(a[2]))
+        box.id = key
+
+    assert selects == sum(statement.startswith("SELECT") for statement in sent)
+    assert [MISSING, MISSING, False] == [*map(has_box.peek, (1, 2, 3))]
+
+
+class Crate(Base):
+    __tablename__ = "crate"
+    id = sa.Column(sa.Integer, primary_key=True)
+    shelf = sa.Column(sa.Integer)
+
+
+def find_shelf_or_key(crate):
+    with suppress(Exception):
+        return (crate.shelf,)
+    return (crate.id,)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        find_shelf_or_key,
+        lambda crate: (vars(crate).get("shelf", crate.id),),
+        lambda crate: (crate.shelf if isinstance(crate, Crate) else crate.id,),
+        lambda crate: (len(type(crate).__name__),),
+    ],
+)
+def test_the_row_is_read_if_arguments_needs_more_than_its_key(arguments):
+    @depends_on(Crate, arguments=arguments)
+    @meshcache.memoize(name=f"crates{id(arguments)}")
+    def count_crates(shelf: int) -> int:
+        with Session() as session:
+            return session.query(Crate).filter_by(shelf=shelf).count()
+
+    assert 0 == count_crates(5)
+    with Session.begin() as session:
+        session.add(Crate(id=1, shelf=5))
+
+    assert 1 == count_crates(5)
 
 
 def test_no_load_stores_uncommitted_data(engine):
