@@ -316,7 +316,6 @@ def _cachebox() -> tuple[str, Any]:
 def _cachebox_as_is() -> tuple[str, Any]:
     from cachebox import TTLCache, cached
 
-    # As it comes it copies what can be changed, which ours does not.
     return "cachebox TTLCache, uncopied", cached(TTLCache(1024, TTL), postprocess=None)
 
 
@@ -349,6 +348,10 @@ class Shop:
         return value_of(number)
 
 
+class MemoizedShop(Shop):
+    """Defined here as an application's class is: one from `type()` has a slower key."""
+
+
 def price_of(
     number: int, count: int = 1, *, discount: float | None = None, unit: str = "kg"
 ) -> dict[str, Any]:
@@ -358,11 +361,22 @@ def price_of(
 def by_key(mesh: Ours) -> Iterator[Series]:
     """Yield what the key of a near hit costs, by what it is made of.
 
-    The last contender is the function itself, whose body a hit is spared.
+    The result is shared, because its copy would hide the key's cost. The last contender
+    is the function itself, whose body a hit is spared.
     """
+    memoize = partial(mesh.hits.memoize, copy=False)
     theirs = type("Theirs", (Shop,), {"price": lru_cache(Shop.price)})
-    ours = type("Ours", (Shop,), {"price": mesh.hits.memoize(Shop.price, name="m")})
-    mine = mesh.hits.memoize(price_of, name="price_of")
+    MemoizedShop.price = memoize(Shop.price, name="m")
+    mine = memoize(price_of, name="price_of")
+    yield Series(
+        "near hit, one argument",
+        20_000,
+        [
+            Contender("meshcache", spun(memoize(value_of, name="shared"))),
+            Contender("functools.lru_cache", spun(lru_cache(value_of))),
+            Contender("the function", spun(value_of)),
+        ],
+    )
     for name, call in {
         "two arguments": lambda f: lambda seven: f(seven, 8),
         "names and defaults": lambda f: lambda seven: f(seven, unit="g", discount=None),
@@ -381,7 +395,7 @@ def by_key(mesh: Ours) -> Iterator[Series]:
         "near hit, method",
         20_000,
         [
-            Contender("meshcache", spun(ours().price)),
+            Contender("meshcache", spun(MemoizedShop().price)),
             Contender("functools.lru_cache", spun(theirs().price)),
             Contender("the function", spun(Shop().price)),
         ],
