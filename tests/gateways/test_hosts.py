@@ -7,6 +7,7 @@ from threading import Thread
 import pytest
 
 import meshcache
+from tests.store.test_listing import record_lookups
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -69,6 +70,23 @@ def test_either_host_lists_and_flushes_all_keys(clients):
     assert sorted(KEYS) == sorted(found)
     assert "OK" == two.call("FLUSHDB")
     assert 0 == one.call("DBSIZE")
+
+
+def test_no_host_looks_up_a_key_that_a_pattern_does_not_match(clients, monkeypatch):
+    one, two = clients
+    one.call("MSET", *(part for key in KEYS for part in (key, 1)))
+    one.call("SET", b"\xff:7", 1)
+    wanted = sorted([b"\xff:7", *KEYS[7::10]])
+    looked_up = record_lookups(monkeypatch)
+
+    assert wanted == sorted(two.call("KEYS", "*:*7"))
+    cursor, found = one.call("SCAN", 0, "MATCH", "*:*7")
+    while cursor != b"0":
+        cursor, some = one.call("SCAN", cursor, "MATCH", "*:*7")
+        found += some
+
+    assert wanted == sorted(found)
+    assert [b"7"] * 2 * len(wanted) == [key[-1:] for key in looked_up]
 
 
 def test_a_message_reaches_subscribers_on_the_other_host(clients):
