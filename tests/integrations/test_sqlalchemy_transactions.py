@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
+from functools import partial
 
 import pytest
 
 import meshcache
 from meshcache import MISSING
+from meshcache.integrations.asgi import ResponseCache, cached
 from meshcache.operations import commits
 from meshcache.runtime.loading import chain
 from meshcache.testing import isolated
@@ -181,3 +183,57 @@ def test_too_many_keys_invalidate_the_whole_function(monkeypatch):
         read_elsewhere()
 
     assert 2 == price(1)
+
+
+def request_page(read, end, times):
+    """Return a page's bodies, and how often it was rendered after a write."""
+    fastapi = pytest.importorskip("fastapi")
+    client = pytest.importorskip("fastapi.testclient")
+    app, renders = fastapi.FastAPI(), []
+    app.add_middleware(ResponseCache)
+
+    def count_visit():
+        with Session() as session:
+            session.add(Tea(price=0))
+            session.flush()
+            yield session
+            end(session)  # After the response.
+
+    dependency = fastapi.Depends(count_visit)
+
+    @app.get("/")
+    @cached(ttl=60)
+    def show(session=dependency):
+        renders.append(session)
+        return read(session)
+
+    with client.TestClient(app) as visitor:
+        return [visitor.get("/").json() for _ in range(times)], len(renders)
+
+
+@pytest.mark.parametrize(
+    ("end", "renders"), [(orm.Session.commit, 1), (orm.Session.rollback, 3)]
+)
+def test_page_is_stored_once_its_dependency_has_committed(end, renders):
+    assert ([1] * 3, renders) == request_page(partial(price.uncached, 1), end, 3)
+
+
+def test_page_that_its_own_commit_outdates_is_not_stored():
+    def raise_price(session):
+        session.get_one(Tea, 1).price += 1
+        session.commit()
+        price.invalidate(1)
+
+    assert ([1, 2, 3], 3) == request_page(lambda _: price(1), raise_price, 3)
+
+
+@pytest.mark.parametrize(
+    ("read", "reason"),
+    [
+        (partial(price, 1), "they can see uncommitted changes"),
+        (lambda _: (price(1), price.invalidate(1)), "what they read is invalidated"),
+    ],
+)
+def test_page_that_is_never_stored_says_why(read, reason, caplog):
+    assert 100 == request_page(read, orm.Session.commit, 100)[1]
+    assert 1 == caplog.text.count(f"show are not cached: {reason}")
