@@ -143,3 +143,20 @@ def test_function_that_is_older_than_the_settings_keeps_languages_apart(run):
     """
 
     assert "de de\nfr de\nde de\n" == run("-c", code).stdout
+
+
+def test_django_that_is_too_old_is_left_alone(run):
+    code = """
+        import django, meshcache
+        from django.conf import settings
+        from django.db import connections, models
+        django.VERSION = 4, 0, 0, "final", 0
+        connections.all = lambda: []  # It had no `initialized_only`.
+        settings.configure()
+        print(meshcache.memoize(name="answer")(lambda: 7)())
+    """
+
+    done = run("-c", code)
+
+    assert "7\n" == done.stdout
+    assert "cannot follow the transactions" in done.stderr
