@@ -274,7 +274,9 @@ def _find_project(origin: Origin) -> _Project | None:
             module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
             file = _get_file(module) or file
     with suppress(ValueError):
-        database = database or urlsplit(os.environ.get("DATABASE_URL", "")).path
+        url = urlsplit(os.environ.get("DATABASE_URL", ""))
+        # Without a scheme it may be "host=db password=...", all of which is the path.
+        database = database or (url.scheme and url.path)
     file = sys.executable if hasattr(sys, "frozen") else file
     folder = file and _find_folder(os.path.dirname(file))  # noqa: PTH120
     return _Project(folder, Path(database).name) if folder else None

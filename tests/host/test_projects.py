@@ -30,7 +30,8 @@ def machine(tmp_path, monkeypatch):
     def start(folder, *, at_terminal=False, identity="auto", database="", **settings):
         monkeypatch.setattr(projects, "_is_at_terminal", lambda: at_terminal)
         monkeypatch.setattr(projects, "_registered", set())
-        monkeypatch.setenv("DATABASE_URL", database and f"postgres://db/{database}")
+        url = database if "=" in database else f"postgres://db/{database}"
+        monkeypatch.setenv("DATABASE_URL", url)
         monkeypatch.delitem(sys.modules, "django.conf", raising=False)
         (root := tmp_path / folder).mkdir(parents=True, exist_ok=True)
         (root / "pyproject.toml").touch()
@@ -88,6 +89,13 @@ def test_a_second_application_is_refused_and_changes_nothing(machine, folder, op
 
     assert "shop" == machine("shop")[0].get(7)
     assert "shop" == machine(folder, cluster="default", **options)[0].get(7)
+
+
+@pytest.mark.slow
+def test_a_new_password_for_the_database_makes_no_second_application(machine):
+    leave_value(machine, "shop", database="dbname=shop password=old")
+
+    assert "shop" == machine("shop", database="dbname=shop password=new")[0].get(7)
 
 
 @pytest.mark.slow
