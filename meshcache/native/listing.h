@@ -31,8 +31,13 @@ listing_has_part(const uint8_t *key, size_t length, PyObject *parts)
     for (Py_ssize_t at = 0; at < PyTuple_GET_SIZE(parts); at++) {
         PyObject *part = PyTuple_GET_ITEM(parts, at);
         size_t size = (size_t)PyBytes_GET_SIZE(part);
-        if (!size || memmem(key, length, PyBytes_AS_STRING(part), size))
+        const uint8_t *bytes = (const uint8_t *)PyBytes_AS_STRING(part);
+        if (!size)
             return 1;
+        /* Keys are short, and memmem() takes long to prepare. */
+        for (size_t start = 0; start + size <= length; start++)
+            if (key[start] == bytes[0] && memcmp(key + start, bytes, size) == 0)
+                return 1;
     }
     return 0;
 }
