@@ -28,9 +28,10 @@ CANCELLED_SECONDS = 2 * REQUEST_TIMEOUT
 """How long a cancelled store can take effect: it follows redirects, then expires."""
 PATTERN_SECONDS = 60.0
 """A delete by pattern scans every store twice, and has that bound for each request."""
-MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 25_000}
+MAX_GROWTH = {"threads": 6, "descriptors": 60, "kilobytes": 25_000}
 """The allocator keeps the peak of a worker that has handled several handovers at once.
-That has been 20 MB, after which the worker grew no further."""
+That has been 20 MB, after which the worker grew no further. The manual allows 60 more
+descriptors while members join or leave."""
 PAUSE_LOSS = 0.01
 """Without backups, a write empties its partition if a paused process holds the lock."""
 

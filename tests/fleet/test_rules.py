@@ -394,7 +394,7 @@ def test_a_call_may_hang_only_while_its_worker_is_paused_or_dead():
 
 @pytest.mark.parametrize(
     ("resource", "amount"),
-    [("threads", 20), ("descriptors", 140), ("kilobytes", 70_000)],
+    [("threads", 20), ("descriptors", 150), ("kilobytes", 70_000)],
 )
 def test_lasting_growth_is_found_also_in_a_new_worker(resource, amount):
     first = Usage(0, WRITER, 11, 85, 40_000)
