@@ -31,7 +31,9 @@ def _observer(monkeypatch):
     shares = {}
     for index, (store, port, state, weight, count) in enumerate(PROCESSES):
         address, node_id = f"127.0.0.{store}:{port}", bytes([index] * 16)
-        fields = node_id, 0, 0, state, address, address, f"pod{store}", weight, store
+        incarnation = (1 << 28 + index % 3) + index  # The high bit announces a stance.
+        place = address, address, f"pod{store}", weight, store
+        fields = node_id, 0, incarnation, state, *place
         shares[Member(*fields)] = count
     counts = {member.node_id: count for member, count in shares.items()}
     observer = SimpleNamespace(
@@ -64,3 +66,9 @@ def test_the_flag_lists_every_process():
     names = [row.split()[0] for row in read_rows("--workers")]
 
     assert [f"{index:02x}" * 4 for index in range(len(PROCESSES))] == names
+
+
+def test_an_incarnation_is_shown_without_the_node_s_stance():
+    shown = [int(row.split()[-3]) for row in read_rows("--workers")]
+
+    assert [*range(len(PROCESSES))] == shown
