@@ -438,8 +438,11 @@ def _imitate_row(
         return None
     with suppress(_AttributeNeeded, Exception):
         names = (mapper.get_property_by_column(column).key for column in columns)
-        row = _BareRow(dict(zip(names, identity, strict=True)))
-        if [*arguments(row)] == [*identity]:
+        known = dict(zip(names, identity, strict=True))
+        # The first shows any other access, and the second has the row's true `type`.
+        row, typed = _BareRow(known), object.__new__(mapper.class_)
+        vars(typed).update(known)
+        if [*arguments(row)] == [*identity] == [*arguments(typed)]:
             return row
     return None
 

@@ -265,6 +265,7 @@ def find_shelf_or_key(crate):
         find_shelf_or_key,
         lambda crate: (vars(crate).get("shelf", crate.id),),
         lambda crate: (crate.shelf if isinstance(crate, Crate) else crate.id,),
+        lambda crate: (crate.shelf if type(crate) is Crate else crate.id,),
         lambda crate: (len(type(crate).__name__),),
     ],
 )
