@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
+
 import pytest
 
 from meshcache import model
 from meshcache.engine.cluster.stability import STABLE_DELAY
 from meshcache.engine.requests.immediate import RequestHandler
 from meshcache.errors import SerializationError
+from meshcache.operations.steps import SendRequests
 from meshcache.wire.requests import FILL, MAX_POSTED_BYTES, REPLICATE
 from tests.engine.invalidation.test_outbox import call, operation
 
@@ -144,3 +147,39 @@ def test_a_value_that_is_refused_leaves_no_key_waiting(world):
     assert load(range(20)) == call(mesh, 1, "aget_many", keys)
     assert load(keys) == call(mesh, 1, "aget_or_load_many", keys, load)
     assert mesh.simulator.now - started < 0.5
+
+
+def test_the_values_of_a_batch_that_fails_reach_their_backups(world):
+    mesh, keys = start_hosts(world, strict=True), range(40)
+
+    def load_last_wrong(wanted):
+        return load(wanted) | {40: lambda: None}
+
+    with pytest.raises(SerializationError):
+        mesh.do(0, operation(mesh, "aget_or_load_many", range(41), load_last_wrong))
+    mesh.simulator.advance(0.5)
+    mesh.stop_host(mesh.simulator.seats[0].host)
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.5)
+
+    assert load(keys) == call(mesh, 1, "aget_many", keys)
+
+
+@pytest.mark.parametrize("dead", [1, 2])
+def test_the_values_of_a_batch_that_is_cancelled_reach_their_backups(world, dead):
+    mesh, keys = start_hosts(world), range(40)
+
+    def cancel_after_fill(seat):
+        steps, answer = operation(mesh, "aget_or_load_many", keys, load)(seat), None
+        while True:
+            answer = yield (step := steps.send(answer))
+            if type(step) is SendRequests and step.parts[0].kind == FILL:
+                with pytest.raises(CancelledError):
+                    steps.throw(CancelledError())
+                return
+
+    mesh.do(0, cancel_after_fill)
+    mesh.simulator.advance(0.5)
+    mesh.stop_host(mesh.simulator.seats[dead].host)
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.5)
+
+    assert load(keys) == call(mesh, 0, "aget_many", keys)
