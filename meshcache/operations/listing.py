@@ -60,6 +60,8 @@ def scan_keys(
     prefix = max(prefix, find_literal_prefix(*globs)[:MAX_KEY], key=len)
     op = FindKeys(hosts[host], prefix, position, any_state, tuple(globs))
     position, keys = yield from _scan_host(runtime, op, outage_timeout)
+    if globs and keys:  # A host skips slow globs, and the previous release skips all.
+        keys = [*filter(compile_glob(*globs).fullmatch, keys)]
     if position:
         return host << _POSITION_BITS | position, keys
     return (host + 1 << _POSITION_BITS if remaining[1:] else 0), keys
@@ -116,6 +118,4 @@ def _scan_host(
                 "cannot list keys: a host did not respond; retry when it is reachable"
             )
     wait.record_success()
-    # A host of the previous release applies only the prefix.
-    matches = compile_glob(*globs).fullmatch if globs else bool
-    return outcome.cursor, [*filter(matches, outcome.keys)]
+    return outcome.cursor, list(outcome.keys)

@@ -30,6 +30,10 @@ ENTRIES_PER_STEP: Final = 1024
 SLOTS_PER_STEP: Final = 1 << (21 if native.built else 18)
 """Slots to scan in one call. A few milliseconds pass if most are empty."""
 
+_MAX_MATCH_WORK: Final = 1 << 25
+"""The most bytes of keys, times bytes of globs, to match at once. The worst glob then
+takes some tens of milliseconds, during which a host answers no probe."""
+
 _CURSOR_BITS: Final = 34
 """A cursor has the segment in its highest bits, and the position in the rest."""
 
@@ -99,7 +103,7 @@ def list_keys(
         cursor: 0, or the cursor from the previous call.
         now: monotonic seconds.
         globs: if there are any, a full key must match one of them. No other entry is
-            looked up.
+            looked up, unless matching may take so long that it is left to the caller.
         any_state: whether to include the copies of partitions that others serve, and
             invalidated entries. That saves a lookup for each key.
 
@@ -113,7 +117,7 @@ def list_keys(
     number, position = cursor >> shift, cursor & (1 << shift) - 1
     start = b"" if prefix == ALL_KEYS else prefix
     parts, matches = _plan_match(prefix, globs)
-    keys_left, slots_left = ENTRIES_PER_STEP, SLOTS_PER_STEP
+    keys_left, slots_left, work = ENTRIES_PER_STEP, SLOTS_PER_STEP, 0
     keys: list[bytes] = []
     found: list[bytes] = []
 
@@ -143,7 +147,9 @@ def list_keys(
 
     while number < segments and keys_left > 0 and slots_left > 0:
         yield from store.with_segment_lock(number, select)
-        keys = [*filter(matches, keys)]  # A glob can be slow, so it holds no lock.
+        work += sum(map(len, keys)) * sum(map(len, globs))
+        # A glob can be slow, so it holds no lock.
+        keys = [*filter(matches, keys)] if work <= _MAX_MATCH_WORK else keys
         if any_state:
             found += keys
         elif keys:

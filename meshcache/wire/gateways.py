@@ -28,7 +28,7 @@ class ListStoredKeys(NamedTuple):
 class ListMatchingKeys(NamedTuple):
     """As `ListKeys`, or with `any_state` as `ListStoredKeys`. Since revision 9.
 
-    If there are `globs`, only the keys that match one of them are listed.
+    If there are `globs`, the host may leave out the keys that match none of them.
     """
 
     rid: U64

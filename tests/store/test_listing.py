@@ -9,6 +9,7 @@ from meshcache.integrations.keys import delete_keys, find_keys
 from meshcache.store import listing
 from meshcache.store.entries import Entries
 from meshcache.testing import isolated, time_travel
+from tests.host.test_stores import done
 
 
 @pytest.fixture
@@ -59,3 +60,18 @@ def test_short_steps_list_each_key_once(cache, monkeypatch, entries, slots):
 
     expected = [f"{number}:user:page" for number in range(7, 100, 10)]
     assert sorted(expected) == sorted(find_keys(cache, "*7:user:p?ge"))
+
+
+def test_a_host_leaves_a_slow_pattern_to_the_caller(cache, monkeypatch):
+    keys = [f"{'a' * 4000}{number}" for number in range(40)]
+    cache.set_many(dict.fromkeys(keys, 1))
+    pattern, store = f"*{'?' * 3990}[7]*", cache.region.runtime.store
+    monkeypatch.setattr(listing, "SLOTS_PER_STEP", 10**9)
+    steps = listing.list_keys(
+        store, cache.region.prefix, 0, 0.0, globs=(pattern.encode(),), any_state=True
+    )
+
+    assert len(done(steps)[1]) >= len(keys)
+    assert sorted(keys[7::10]) == sorted(find_keys(cache, pattern))
+    assert 4 == delete_keys(cache, pattern)
+    assert 36 == len(cache.get_many(keys))
