@@ -304,6 +304,8 @@ make_main_room(entries *self, uint64_t meta, uint64_t wanted, double now)
             valuable = (valuable || sum_spare(self) >= wanted) && slot != self->replaced;
         if (!(affordable && valuable) &&
             !outranks(self, (size_t)slot, meta, (words[MAIN + TAIL] - start) / words[MAIN + SIZE])) {
+            if (slot == self->replaced && words[MAIN + ROOM] < words[MAIN + SIZE])
+                return RESERVE + MAIN;
             evict_tail(self, MAIN, (size_t)slot, size);
             continue;
         }

@@ -453,6 +453,8 @@ class Allocator:
                 valuable = valuable and slot != self._replaced
             is_kept = self._outranks(slot, meta, passed // whole)
             if not (affordable and valuable) and not is_kept:
+                if slot == self._replaced and main.words[Ring.ROOM] < whole:
+                    return RESERVE + MAIN  # A repeated write needs the old value.
                 self._evict(slot)
                 self._drop_tail(main, size)
             elif code := self._keep_tail(slot, size):

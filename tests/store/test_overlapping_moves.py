@@ -16,6 +16,8 @@ from meshcache.hashing import key_hash, partition_of
 from meshcache.host.stores import open_store
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
+from meshcache.store.growth import grow
+from meshcache.store.interface import Code
 from meshcache.store.layout import ARRIVING_BIT, MAIN, Ring, Words
 from meshcache.store.segment import look_in_segment
 from tests.gateways.conftest import ANY_PORT, Wire, port_of
@@ -372,3 +374,17 @@ def test_a_large_value_that_makes_room_for_its_successor_never_misses(kind):
     assert {b"o", False, b"n"} == answers
     bench.put(key, None)
     assert not bench.segment_words[Words.RELOCATING]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_large_value_stays_until_its_successor_has_memory(kind):
+    for seed in range(100):
+        bench, rng = Bench(kind, 8_000_000, reserved=False), random.Random(seed)
+        ring, version = bench.segment_words[MAIN + Ring.SIZE], 0
+        for _ in range(4):
+            entry = b"c\0large", bytes(int(ring * rng.uniform(0.3, 0.55)))
+            while Code.RESERVE <= (code := bench.put(*entry, expected=version)) < 64:
+                grow(bench.segment_words, code - Code.RESERVE, lambda *_: True)
+
+            assert code >= Code.VERSION, seed
+            version = code
