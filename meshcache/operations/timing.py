@@ -169,6 +169,9 @@ class CallTimer:
             log_slow_call(self._runtime, subject, self._seconds, self._waits)
 
     def _charge(self, wait: Wait, seconds: float) -> None:
+        cause, host_id = wait
+        if cause == "owner" and not (host_id or self._runtime.upstreams.has_cluster):
+            wait = "joining", self._runtime.me.host_id  # No key has an owner yet.
         self._blamed = self._blamed or self.subject
         if not self._operation and self.subject is not None:
             self._operation = self.subject.operation

@@ -161,3 +161,19 @@ def test_a_job_on_the_machine_of_a_stopped_host_invalidates_its_store(
 
     prices = Cache("prices", node=site.start().wait_ready())
     assert prices.get_many(["tea", "coffee"]) == {"coffee": 2}
+
+
+@pytest.mark.parametrize("observer", [False, True], ids=["job", "observer"])
+def test_a_wait_for_silent_seeds_is_not_blamed_on_a_host_that_has_left(
+    make_host, free_port, caplog, observer
+):
+    seed = f"127.0.0.1:{free_port()}"
+    job = make_host(
+        seeds=seed, observer=observer, outage_timeout=2, request_timeout=0.3
+    )
+
+    assert Cache("prices", node=job).get("tea") is None
+
+    assert {"joining"} == {cause for cause, n in job.stats()["slow"].items() if n}
+    assert "SIGTERM" not in caplog.text
+    assert "its key may exist: this process has found no host" in caplog.text

@@ -307,6 +307,8 @@ class Read(Lookup[Unanswered | None]):
             self.results[index] = UNANSWERED
         self.runtime.upstreams.count_unserved(len(missing))
         if missing and waits:
+            if not self.runtime.upstreams.has_cluster:
+                self.cause = "this process has found no host of its cluster"
             report_unanswered(self.runtime, self.cause)
         if self._kept:
             return [a or b for a, b in zip(self._kept, self.results, strict=True)]
