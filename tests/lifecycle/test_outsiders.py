@@ -127,3 +127,15 @@ def test_another_users_script_keeps_no_job_out_of_roots_stopped_site(run, tmp_pa
     )
 
     assert "0 0\nTrue\n" == run(f"import meshcache\n{TRY_ALL}", **variables).stdout
+
+
+@pytest.mark.parametrize("timeout", [0, 0.2])
+def test_a_wait_for_a_node_that_is_kept_out_times_out_with_the_reason(timeout):
+    node = meshcache.Node()
+    node.exclude("its seeds are missing")
+
+    with pytest.raises(meshcache.NotReady, match="its seeds are missing"):
+        node.wait_ready(timeout=timeout)
+    node.stop()
+    with pytest.raises(meshcache.NodeClosed):
+        node.wait_ready(timeout=timeout)
