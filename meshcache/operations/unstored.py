@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from typing import Final, final
 
+from meshcache.clock import NEVER
 from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
 
 MIN_LENGTH: Final = 5
+MIN_SILENCE: Final = 30.0
+"""Seconds. A host that dies or restarts is replaced sooner, and is logged by itself."""
 
 _log: Final = Logger("meshcache.values")
 
@@ -28,6 +31,7 @@ class UnstoredStreak:
         self._counters = counters
         self._length = 0
         self._last_sent = 0
+        self._silent_since = NEVER
 
     def extend(self, reason: str) -> None:
         """Count a result that was not stored."""
@@ -43,8 +47,18 @@ class UnstoredStreak:
                     reason,
                 )
 
+    def record_unshared(self, now: float) -> None:
+        """Count a result that was loaded without a lease, unless that may soon pass."""
+        self._silent_since = min(self._silent_since, now)
+        if now >= self._silent_since + MIN_SILENCE:
+            self.extend(
+                "its key's host did not answer, or another caller was loading it; run "
+                "`meshcache doctor`"
+            )
+
     def record_sent(self, hashed: int) -> None:
         """Count a result for another host, which does not say whether it stored it."""
+        self._silent_since = NEVER
         if hashed != self._last_sent:
             self._last_sent, self._length = hashed, 0
         self.extend(

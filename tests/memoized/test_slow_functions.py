@@ -10,6 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshcache import LoadTimeout
+from meshcache.operations import unstored
+from meshcache.operations.loads import single
+from meshcache.results import UNSHARED_LOAD
 from meshcache.runtime.loading.chain import skip_store
 from meshcache.testing import isolated, time_travel
 from tests.memoized.test_contents import memoize, memoize_many
@@ -88,6 +91,24 @@ def test_a_function_that_is_sometimes_stored_says_nothing(solo, name, caplog):
 
     assert 1 == sum(map(cached, [0, 1] + [0] * 12))
     assert "not cached" not in caplog.text
+
+
+def test_only_a_lasting_silence_of_the_owner_is_reported(
+    solo, name, caplog, monkeypatch
+):
+    def get_no_answer(*_):
+        yield from ()
+        return UNSHARED_LOAD
+
+    monkeypatch.setattr(single, "acquire", get_no_answer)
+    cached = memoize(solo.cache(name), lambda n: n)
+
+    assert 45 == sum(map(cached, range(10)))
+    assert "not cached" not in caplog.text
+
+    monkeypatch.setattr(unstored, "MIN_SILENCE", 0.0)
+    assert 45 == sum(map(cached, range(10)))
+    assert 1 == caplog.text.count("its key's host did not answer")
 
 
 def test_each_host_says_why_whether_or_not_it_owns_the_key(pair, name, caplog):
