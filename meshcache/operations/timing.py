@@ -170,7 +170,8 @@ class CallTimer:
 
     def _charge(self, wait: Wait, seconds: float) -> None:
         cause, host_id = wait
-        if cause == "owner" and not (host_id or self._runtime.upstreams.has_cluster):
+        is_for_owner = cause in {"owner", "handover"} and not host_id
+        if is_for_owner and not self._runtime.upstreams.has_cluster:
             wait = "joining", self._runtime.me.host_id  # No key has an owner yet.
         self._blamed = self._blamed or self.subject
         if not self._operation and self.subject is not None:

@@ -121,14 +121,9 @@ def list_keys(
     keys: list[bytes] = []
     found: list[bytes] = []
 
-    def open_segment() -> tuple[mmap, Entries]:
-        memory = store.headers[number].obj
-        assert isinstance(memory, mmap)
-        return memory, Entries(store.shared, memory)
-
     def select() -> None:
         nonlocal position, keys, keys_left, slots_left
-        memory, entries = open_segment()
+        memory, entries = _open_segment(store, number)
         step = Scan(entries.words, shift, now)
         slot, used = step.decode(position) or 0, entries.index.count_sets() * WAYS
         whole, layout = memoryview(memory), entries.layout
@@ -139,7 +134,7 @@ def list_keys(
         keys_left, slots_left = keys_left - len(keys), slots_left - end
 
     def add_served() -> None:
-        _, entries = open_segment()
+        _, entries = _open_segment(store, number)
         for key, hashed in zip(keys, map(key_hash, keys), strict=True):
             is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
             if not is_copy and entries.live_version(key, hashed, now):
@@ -158,3 +153,9 @@ def list_keys(
             break
         number += 1
     return (number << shift | position if number < segments else 0), found
+
+
+def _open_segment(store: Store, number: int) -> tuple[mmap, Entries]:
+    memory = store.headers[number].obj
+    assert isinstance(memory, mmap)
+    return memory, Entries(store.shared, memory)
