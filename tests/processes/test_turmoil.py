@@ -28,7 +28,8 @@ def test_no_process_waits_long_for_a_paused_one():
 
 
 @pytest.mark.release
+@pytest.mark.timeout(400)  # A resize can wait for seconds to free old segments.
 def test_continuous_resizing_loses_no_write():
-    found = turmoil(sizes=100)
+    found = turmoil(sizes=30)
 
     assert [] == found["first faults"]

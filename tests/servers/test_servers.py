@@ -138,9 +138,9 @@ def test_replacing_celery_children_keeps_the_cache(shop, tasks, visitors):
 
 @pytest.mark.release
 def test_xdist_suite_passes_with_one_event_loop_per_test(shop):
-    """It shares the cache like any other program, as it does not ask for isolation."""
+    """Without its isolation, it shares the cache like any other program."""
     command = "pytest --numprocesses 4 --override-ini python_files=suite.py suite.py"
-    suite = shop.start(command.split())
+    suite = shop.start(command.split(), MESHCACHE_ISOLATE_TESTS="no")
 
     assert 0 == suite.process.wait(120)
     assert shop.count("loads") == USERS + shop.count("saves")
