@@ -15,12 +15,15 @@ from operator import call
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, final
 from weakref import ref
 
+from xxhash import xxh3_64_intdigest
+
 from meshcache.logs import Logger
 from meshcache.operations.frameworks import follow_frameworks
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
 from meshcache.runtime.loading.chain import current_chain, get_load, loading, skip_store
 from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.tags import remember_tag
 
 Result = TypeVar("Result")
 
@@ -122,10 +125,15 @@ def repeat_after_commit(repeat: Repeat, items: Collection[Any] | None) -> None:
 
 
 def store_until_rollback(key: bytes, undo: Repeat) -> None:
-    """Let the running load of *key* be stored although it has seen uncommitted rows."""
+    """Let the running load of *key* be stored although it has seen uncommitted rows.
+
+    It gets a tag for *undo* to invalidate, which the results built on it inherit.
+    """
     load = get_load()
     if load is not None and load.key == key and load.pass_on_conditions():
-        repeat_after_commit(undo, [key])
+        tags = [remember_tag(xxh3_64_intdigest(key), "(its transaction's rollback)")]
+        load.tag_hashes.update(tags)
+        repeat_after_commit(undo, tags)
 
 
 def has_uncommitted_changes() -> bool:

@@ -425,6 +425,25 @@ def test_get_or_set_stores_a_value_until_its_rows_are_rolled_back(outer, inner, 
     assert kept == backend.get("teas")
 
 
+@pytest.mark.parametrize(
+    ("block", "label"), [(transaction.atomic, "3 teas"), (rolled_back, None)]
+)
+def test_a_rollback_removes_what_others_have_built_on_get_or_set(block, label):
+    backend, cache = MeshCache("counts", {}), meshcache.Cache("teas")
+    backend.get_or_set("other", Tea.objects.count)
+    with block(), ThreadPoolExecutor(1) as other_request:
+        Tea.objects.create(name="white", price=1)
+        backend.get_or_set("teas", Tea.objects.count)
+        backend.touch("teas", 600)
+        other_request.submit(
+            cache.get_or_load, "label", lambda: f"{backend.get('teas')} teas"
+        ).result()
+        assert "3 teas" == cache.get("label")
+
+    assert label == cache.get("label")
+    assert 2 == backend.get("other")
+
+
 def test_a_load_that_commits_its_own_write_is_stored():
     cache = meshcache.Cache("teas")
     cache.get_or_load("k", lambda: Tea.objects.get_or_create(name="red", price=1)[1])
