@@ -28,6 +28,9 @@ _POSITION_BITS: Final = 34
 _HOST_HASH_BITS: Final = 18
 """One more bit is left free for resolving collisions."""
 
+_RESTART: Final = 1
+"""A cursor before the first host, which unlike 0 does not end a scan."""
+
 
 def scan_keys(
     runtime: Runtime,
@@ -45,6 +48,8 @@ def scan_keys(
     those in backups and handovers, which their owner may no longer have. If there are
     *globs*, it finds only the keys that match one of them.
 
+    If a host goes while it is asked, a cluster with backups is scanned again.
+
     Raises:
         PeerUnavailable: a host did not respond, or no seed has answered yet.
     """
@@ -59,7 +64,10 @@ def scan_keys(
     position = position if host == first else 0
     prefix = max(prefix, find_literal_prefix(*globs)[:MAX_KEY], key=len)
     op = FindKeys(hosts[host], prefix, position, any_state, tuple(globs))
-    position, keys = yield from _scan_host(runtime, op, outage_timeout)
+    page = yield from _scan_host(runtime, op, outage_timeout)
+    if page is None and runtime.ownership.awaits_backups and not any_state:
+        return _RESTART, []  # The hosts before it have left out its backups.
+    position, keys = page or (0, [])
     if globs and keys:  # A host skips slow globs, and the previous release skips all.
         keys = [*filter(compile_glob(*globs).fullmatch, keys)]
     if position:
@@ -93,16 +101,17 @@ def _number_hosts(host_ids: Iterable[bytes]) -> dict[int, bytes]:
 
 def _scan_host(
     runtime: Runtime, op: FindKeys, outage_timeout: float | None
-) -> Steps[tuple[int, list[bytes]]]:
+) -> Steps[tuple[int, list[bytes]] | None]:
+    """Return the next position and a page of one host; None if that is gone."""
     host_id, prefix, position, any_state, globs = op
     if host_id == runtime.me.host_id:
         store, now = runtime.store, monotonic()
+        unfed = runtime.ownership.find_unfed_backups(runtime.members())
+        steps = list_keys(
+            store, prefix, position, now, globs=globs, any_state=any_state, unfed=unfed
+        )
         try:
-            return (
-                yield from list_keys(
-                    store, prefix, position, now, globs=globs, any_state=any_state
-                )
-            )
+            return (yield from steps)
         except LockUnavailable:
             raise PeerUnavailable(
                 "cannot list keys: a paused process on this host holds a store lock; "
@@ -112,7 +121,7 @@ def _scan_host(
     while not isinstance(outcome := (yield op), Listing):
         members = (each for each in runtime.members() if each.host_id == host_id)
         if all(m.state > State.SUSPECT or not m.weight for m in members):
-            return 0, []  # It has no keys, or they are moving or lost.
+            return None  # It has no keys, or they are moving or lost.
         if not (yield from wait.pause()):
             raise PeerUnavailable(
                 "cannot list keys: a host did not respond; retry when it is reachable"

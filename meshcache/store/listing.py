@@ -94,6 +94,7 @@ def list_keys(
     *,
     globs: tuple[bytes, ...] = (),
     any_state: bool = False,
+    unfed: bytes = b"",
 ) -> StoreSteps[tuple[int, list[bytes]]]:
     """Return some of the keys that begin with *prefix*.
 
@@ -106,6 +107,7 @@ def list_keys(
             looked up, unless matching may take so long that it is left to the caller.
         any_state: whether to include the copies of partitions that others serve, and
             invalidated entries. That saves a lookup for each key.
+        unfed: the set of the backups to include, because their owner may be dead.
 
     Returns:
         the next cursor, 0 after the last key; and the keys.
@@ -136,8 +138,10 @@ def list_keys(
     def add_served() -> None:
         _, entries = _open_segment(store, number)
         for key, hashed in zip(keys, map(key_hash, keys), strict=True):
-            is_copy = store.shared.floors[hashed >> PARTITION_SHIFT] & BACKUP_BIT
-            if not is_copy and entries.live_version(key, hashed, now):
+            partition = hashed >> PARTITION_SHIFT
+            is_copy = store.shared.floors[partition] & BACKUP_BIT
+            is_listed = not is_copy or (unfed and unfed[partition])
+            if is_listed and entries.live_version(key, hashed, now):
                 found.append(key)
 
     while number < segments and keys_left > 0 and slots_left > 0:

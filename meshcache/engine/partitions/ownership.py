@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from meshcache.clock import NEVER
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
-from meshcache.model import host_id_of
+from meshcache.model import Member, State, host_id_of
 from meshcache.placement.choices import find_domain
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import NO_HOST
@@ -253,6 +253,12 @@ class Ownership:
         ledger, states = self._ledger, States(self._store.shared.read_floors())
         sent = both(states.backups, ledger.find_sent_by(senders))
         return without(without(sent, ledger.find_stranded()), ledger.find_orphaned())
+
+    def find_unfed_backups(self, known: Iterable[Member]) -> bytes:
+        """Return the set of the backups that no host which is surely alive feeds."""
+        alive = {each.store for each in known if each.state is State.ALIVE}
+        backups = States(self._store.shared.read_floors()).backups
+        return without(backups, self.find_backups_of(alive))
 
     def list_without_sender(self) -> list[int]:
         """Return the partitions that have entries here, but no host to update them."""

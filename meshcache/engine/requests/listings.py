@@ -40,6 +40,7 @@ def request_listing(
 def serve_listing(
     context: Context,
     manager: PartitionManager,
+    cluster: Cluster,
     route: Route,
     message: ListKeys | ListStoredKeys | ListMatchingKeys,
 ) -> Task[None]:
@@ -55,6 +56,7 @@ def serve_listing(
             context.now,
             globs=globs,
             any_state=any_state,
+            unfed=manager.ownership.find_unfed_backups(cluster.swim.members()),
         )
     except LockUnavailable:
         context.reply(route, Refused(message.rid, Reason.OVERLOADED))

@@ -68,7 +68,7 @@ class RequestServer:
 
         dispatch.on_request(FetchKeys, self._fetch_keys)
         for kind in (ListKeys, ListStoredKeys, ListMatchingKeys):
-            dispatch.on_request(kind, partial(serve_listing, context, manager))
+            dispatch.on_request(kind, partial(serve_listing, context, manager, cluster))
         dispatch.on_request(GetReport, reports.serve)
         dispatch.on_message(Cancel, lambda route, m: loads.cancel(route, m.rid))
         dispatch.on_message(LeaseSet, lambda _, m: loads.leases.receive(m))
