@@ -7,6 +7,10 @@
 So the owner marks its partitions as arriving before it claims. Their entries are served
 as before, and a call for a missing key is repeated. To the other nodes, and to a
 sibling that takes over, this is the beginning of the merge.
+
+A host also keeps offering what it has handed over, until that has become its backup.
+That waits for the marks to go, so such offers cause none: a slow owner would never be
+without them.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from meshcache.store.partitions import State
 from meshcache.store.recovery.lineage import Lineage
 from meshcache.store.stream import StreamReader
 from meshcache.wire.recovery import PartitionsReleased
+from meshcache.wire.replication import AssignBackups
 from tests.engine.calls import settle
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, recover
 from tests.engine.sweep import Hold
@@ -230,3 +231,21 @@ def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(world, replicas
 
     assert releases.is_released
     assert [False] * 800 == missed
+
+
+def test_a_new_host_gets_its_backups_while_its_source_keeps_offering(world):
+    mesh = world(replicas=1)
+    mesh.start(1, 1)
+    simulator, assignments = mesh.simulator, Hold(mesh, AssignBackups, by="host-1")
+    simulator.start(1, hosts=2)
+    mesh.find_each_other()
+    simulator.advance(4)
+    assert mesh.states("host-0")[State.LEAVING]
+
+    # On a host that is short of CPU, some claim is always under way.
+    releases = Hold(mesh, PartitionsReleased)
+    simulator.advance_until(lambda: bool(releases.held), within=2)
+    assert not mesh.states("host-1")[State.ARRIVING]
+    assignments.release()
+
+    simulator.advance_until(mesh.settled, within=2)
