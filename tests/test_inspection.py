@@ -80,6 +80,20 @@ def test_an_entry_shows_its_fields_scope_and_what_would_invalidate_it(node):
     assert ["'globex'"] == [key["scope"] for key in read_json("keys", "shop|menu")]
 
 
+def test_a_call_without_a_scope_and_one_in_the_scope_none_are_both_found(node):
+    shop, call = node.cache("shop"), ("--literal", "shop|menu", "()")
+
+    def load_menu() -> str:
+        return "tea"
+
+    shop.memoize(name="menu", scope=lambda: None)(load_menu)()
+    shop.memoize(name="menu")(load_menu)()
+
+    for left in ["None"], []:
+        assert 0 == command("delete", *call).returncode
+        assert left == [key["scope"] for key in read_json("keys", "shop|menu")]
+
+
 def test_explain_fails_only_for_a_cache_that_does_not_exist(node):
     node.cache("prices").set("tea", 1)
 

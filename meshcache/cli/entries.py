@@ -148,8 +148,8 @@ def _add_scope(
     for stored in scan_cache(node, cache) if "|" in cache or scope else ():
         if stored.cache == cache and split_scope(stored.encoded)[0] == call:
             scopes[stored.describe().get("scope")] = EncodedKey(stored.encoded)
-    for wanted in scope, repr(scope):
-        if wanted in scopes and (scope or len(scopes) == 1):
+    for wanted in scope, scope and repr(scope):
+        if wanted in scopes:
             return scopes[wanted] if scope else key, wanted
     if scope or len(scopes) > 1:
         listed = ", ".join(sorted(filter(None, scopes))[:_TOP_SHOWN]) or "none"
