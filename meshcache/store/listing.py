@@ -138,10 +138,7 @@ def list_keys(
     def add_served() -> None:
         _, entries = _open_segment(store, number)
         for key, hashed in zip(keys, map(key_hash, keys), strict=True):
-            partition = hashed >> PARTITION_SHIFT
-            is_copy = store.shared.floors[partition] & BACKUP_BIT
-            is_listed = not is_copy or (unfed and unfed[partition])
-            if is_listed and entries.live_version(key, hashed, now):
+            if _lists(store, hashed, unfed) and entries.live_version(key, hashed, now):
                 found.append(key)
 
     while number < segments and keys_left > 0 and slots_left > 0:
@@ -157,6 +154,12 @@ def list_keys(
             break
         number += 1
     return (number << shift | position if number < segments else 0), found
+
+
+def _lists(store: Store, hashed: int, unfed: bytes) -> bool:
+    partition = hashed >> PARTITION_SHIFT
+    is_copy = store.shared.floors[partition] & BACKUP_BIT
+    return not is_copy or bool(unfed and unfed[partition])
 
 
 def _open_segment(store: Store, number: int) -> tuple[mmap, Entries]:
