@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial, wraps
 
 import pytest
@@ -144,7 +144,7 @@ def test_readers_of_its_scope_do_not_wait_for_a_refresh(meanwhile):
             seen.append(menu())
 
     def query():
-        (reader := threading.Thread(target=read)).start()
+        (reader := threading.Thread(target=Context().run, args=[read])).start()
         reader.join(10)
         if meanwhile == "invalidation":
             price.invalidate(1)

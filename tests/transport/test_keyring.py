@@ -44,6 +44,9 @@ def test_link_follows_an_address_to_its_new_secret():
         bob.close()
         until(lambda: ann.lost, ann)
         with closing(Peer(bind=bob.control, **SWITCHED)) as replacement:
+            # ZeroMQ reports a loss a moment before it stops taking frames for it.
+            ann.made.clear()
+            until(lambda: ann.made, ann, replacement)
             assert b"reply" == exchange(ann, replacement).frame
 
 

@@ -83,18 +83,15 @@ def test_a_seed_is_resolved_as_it_is_written(name):
     assert [name] == asked
 
 
-@pytest.mark.parametrize(("platform", "expected"), [("darwin", 1), ("linux", -1)])
-def test_a_link_has_keep_alives_where_it_has_no_timeout(
-    monkeypatch, platform, expected
-):
+def test_a_link_has_keep_alives_on_macos_which_has_no_timeout(monkeypatch):
     config = Config()
     sockets = Sockets(config, ClusterKey(config).keyring)
     try:
-        monkeypatch.setattr(sys, "platform", platform)
+        monkeypatch.setattr(sys, "platform", "darwin")
         dealer, _ = sockets.dial("127.0.0.1:1", sockets.control, None)
         monkeypatch.undo()
 
-        assert expected == dealer.getsockopt(zmq.TCP_KEEPALIVE)
+        assert 1 == dealer.getsockopt(zmq.TCP_KEEPALIVE)
     finally:
         sockets.context.destroy(0)
         sockets.poller.close()

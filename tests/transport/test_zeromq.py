@@ -314,6 +314,7 @@ def test_a_connection_made_and_lost_in_one_turn_is_reported_only_as_lost(peer):
     assert ([bob.control], []) == (ann.lost, ann.made)
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS has no such timeout")
 def test_a_link_sends_no_keepalive_and_data_may_stay_unconfirmed_for_twice_as_long(
     peer,
 ):
