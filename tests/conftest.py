@@ -96,6 +96,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_reports() -> None:
+    """Spare it the reports of the earlier files too."""
+    gc.collect()
+    gc.freeze()
+
+
 _standing: list[set[threading.Thread]] = []
 """For each cluster that outlives its tests, the threads that it has started with."""
 

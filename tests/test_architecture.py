@@ -105,6 +105,7 @@ print(*sorted(heavy & set(sys.modules)))
 """
 
 
+@pytest.mark.slow
 def test_a_single_node_imports_no_asyncio_ssl_or_idna(tmp_path):
     done = subprocess.run(
         [sys.executable, "-c", USE, tmp_path],

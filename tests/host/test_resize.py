@@ -295,6 +295,7 @@ def test_a_lingering_store_is_not_resized_before_it_is_reopened(path):
     place.leave()
 
 
+@pytest.mark.slow
 def test_no_moment_of_a_resize_makes_a_stored_key_look_absent(path):
     place = opened(open_store(path, SIZE))
     store, keys, absent = place.store, KEYS[:40], set()

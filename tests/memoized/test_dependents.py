@@ -66,7 +66,9 @@ WRITES = {
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("argument", [4, 4.0, Level.HIGH])
-@pytest.mark.parametrize("earlier_reads", [0, 1, 3])
+@pytest.mark.parametrize(
+    "earlier_reads", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 3))]
+)
 def test_write_reaches_results_at_any_depth(
     inner, rows, write, argument, earlier_reads
 ):
@@ -237,6 +239,7 @@ def test_an_id_and_its_text_are_invalidated_together(called, written):
     assert [1, 1] == [many.invalidate(written), many.invalidate(1, shop=written)]
 
 
+@pytest.mark.slow
 def test_equal_numbers_are_invalidated_in_any_mixture():
     one = memoize(lambda amounts: 1, "one")
     outer = memoize(lambda amounts: one(amounts), "outer")

@@ -62,6 +62,7 @@ def test_short_steps_list_each_key_once(cache, monkeypatch, entries, slots):
     assert sorted(expected) == sorted(find_keys(cache, "*7:user:p?ge"))
 
 
+@pytest.mark.slow
 def test_a_host_leaves_a_slow_pattern_to_the_caller(cache, monkeypatch):
     keys = [f"{'a' * 4000}{number}" for number in range(40)]
     cache.set_many(dict.fromkeys(keys, 1))

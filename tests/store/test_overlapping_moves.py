@@ -377,6 +377,7 @@ def test_a_large_value_that_makes_room_for_its_successor_never_misses(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_a_large_value_stays_until_its_successor_has_memory(kind):
     for seed in range(100):
         bench, rng = Bench(kind, 8_000_000, reserved=False), random.Random(seed)
