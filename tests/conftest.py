@@ -230,7 +230,7 @@ def make_standing(tmp_path_factory) -> Iterator[Callable[..., tuple[Any, ...]]]:
     """Start a cluster for a whole module, a node for each of the given settings.
 
     Tests keep apart by the names of their caches, and do not stop these. They stop
-    without a handover, which would take over a second.
+    without a handover, and announce that only once, which saves over a second.
     """
     with ExitStack() as stack:
 
@@ -243,6 +243,7 @@ def make_standing(tmp_path_factory) -> Iterator[Callable[..., tuple[Any, ...]]]:
             for node in nodes:
                 stack.enter_context(node)
                 stack.callback(setattr, node, "_drainer", None)
+                stack.callback(setattr, node._runner, "leave_timeout", 0.02)
             for node in nodes:
                 node.wait_ready(peers=len(nodes) - 1)
             while not all(node.settled for node in nodes):

@@ -855,6 +855,7 @@ def test_recursion_with_other_arguments_is_not_a_cycle(mesh, call):
     assert 6765 == call(made[1], 20)
 
 
+@pytest.mark.slow
 def test_a_load_that_takes_too_long_elsewhere_times_out(mesh):
     release = threading.Event()
 

@@ -346,6 +346,7 @@ def test_the_gateway_takes_a_damaged_entry_for_absent(
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_two_values_that_nearly_fill_a_segment_survive_each_others_writes(kind, seed):
     bench, rng = Bench(kind, 40_000_000), random.Random(seed)
     ring = bench.segment_words[MAIN + Ring.SIZE]

@@ -453,6 +453,7 @@ def test_the_last_control_frame_is_sent_at_any_age(peer):
     ann = peer()
     ann.send(address, b"first")
     ann.send(address, b"last")
+    until(lambda: ann.lost, ann)  # Only a link that has failed drops old frames.
     (link,) = ann.transport._links.by_address.values()
     for index in range(2):
         link.queue[index] = (monotonic() - 60.0, link.queue[index][1])
