@@ -436,6 +436,7 @@ def test_expired_frames_are_not_sent(peer):
     ann = peer()
     for frame in (b"old", b"older", b"new"):
         ann.send(address, frame, "data")
+    until(lambda: ann.lost, ann)  # Only a link that has failed drops old frames.
     (link,) = ann.transport._links.by_address.values()
     long_ago = monotonic() - MAX_QUEUE_AGE - 0.1
     for index in range(2):
