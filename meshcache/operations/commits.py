@@ -73,10 +73,11 @@ class Repeats(dict[Repeat, set[Any] | None]):
             )
 
     def covers(self, tags: set[int]) -> bool:
-        """Return whether a result with these tags may go at the end."""
+        """Return whether a result with these tags may go at the commit."""
         return any(
             repeat.whole in tags if repeat.whole else not tags.isdisjoint(items or ())
             for repeat, items in [*self.items()]
+            if not repeat.is_undo
         )
 
 

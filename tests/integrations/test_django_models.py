@@ -444,6 +444,23 @@ def test_a_rollback_removes_what_others_have_built_on_get_or_set(block, label):
     assert 2 == backend.get("other")
 
 
+def test_a_writer_uses_the_results_that_are_built_on_its_get_or_set():
+    backend, calls = MeshCache("counts", {}), []
+
+    @meshcache.memoize(name="double")
+    def double() -> int:
+        calls.append(1)
+        return 2 * backend.get("teas")
+
+    with rolled_back():
+        Tea.objects.create(name="white", price=1)
+        backend.get_or_set("teas", Tea.objects.count)
+        assert (6, 6) == (double(), backend.get_or_set("cups", double))
+        assert (7, [1]) == (backend.incr("cups"), calls)
+
+    assert (MISSING, None) == (double.peek(), backend.get("cups"))
+
+
 def test_a_load_that_commits_its_own_write_is_stored():
     cache = meshcache.Cache("teas")
     cache.get_or_load("k", lambda: Tea.objects.get_or_create(name="red", price=1)[1])
