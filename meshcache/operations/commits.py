@@ -15,8 +15,6 @@ from operator import call
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, final
 from weakref import ref
 
-from xxhash import xxh3_64_intdigest
-
 from meshcache.logs import Logger
 from meshcache.operations.frameworks import follow_frameworks
 from meshcache.operations.region import Region
@@ -24,6 +22,7 @@ from meshcache.operations.steps import Steps
 from meshcache.runtime.loading.chain import current_chain, get_load, loading, skip_store
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tags import remember_tag
+from meshcache.store.closures import make_own_tag
 
 Result = TypeVar("Result")
 
@@ -132,7 +131,7 @@ def store_until_rollback(key: bytes, undo: Repeat) -> None:
     """
     load = get_load()
     if load is not None and load.key == key and load.pass_on_conditions():
-        tags = [remember_tag(xxh3_64_intdigest(key), "(its transaction's rollback)")]
+        tags = [remember_tag(make_own_tag(key), "(its transaction's rollback)")]
         load.tag_hashes.update(tags)
         repeat_after_commit(undo, tags)
 

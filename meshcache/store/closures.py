@@ -39,6 +39,14 @@ _IS_CACHE: Final = 1 << 63
 """The bit of a filter that tells a cache from tags."""
 
 
+def make_own_tag(key: bytes) -> int:
+    """Return the tag that a load of the full *key* gives only to its own value.
+
+    It stands for nothing that the loader has read, so no closure stops that load.
+    """
+    return xxh3_64_intdigest(key)
+
+
 def _make_bits(hashed: int) -> int:
     return 1 << hashed % 63 | 1 << (hashed >> 32) % 63
 
@@ -91,14 +99,19 @@ class Closures:
         if not self._words[0]:
             return False
         began = now - max(wall_ns - time_of(version), 0) / 1e9
-        return self.covers(key, value, now) or self.covers(key, value, began)
+        own = make_own_tag(key)
+        return self.covers(key, value, now, own) or self.covers(key, value, began, own)
 
-    def covers(self, key: bytes, value: bytes, now: float) -> bool:
-        """Return whether the cache of a full key, or a tag of its value, is closed."""
+    def covers(self, key: bytes, value: bytes, now: float, but: int = -1) -> bool:
+        """Return whether the cache of a full key, or a tag of its value, is closed.
+
+        The tag *but* is left out.
+        """
         if self._words[0] <= now * 1000:
             return False
         names = map(xxh3_64_intdigest, list_caches(key))
-        caches, tags = [*map(_make_bits, names)], [*map(_make_bits, tags_of(value))]
+        caches = [*map(_make_bits, names)]
+        tags = [_make_bits(tag) for tag in tags_of(value) if tag != but]
         filters = (self._words[_FILTERS + row] for row in self._list_closed_rows(now))
         return any(
             bits & closed == bits

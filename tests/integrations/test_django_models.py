@@ -16,7 +16,10 @@ import pytest
 
 import meshcache
 from meshcache import MISSING
+from meshcache.clock import monotonic
+from meshcache.codec.envelope import tag_hash
 from meshcache.testing import isolated, time_travel
+from meshcache.wire.recovery import Invalidation, Scope
 
 pytest.importorskip("django")
 
@@ -459,6 +462,22 @@ def test_a_writer_uses_the_results_that_are_built_on_its_get_or_set():
         assert (7, [1]) == (backend.incr("cups"), calls)
 
     assert (MISSING, None) == (double.peek(), backend.get("cups"))
+
+
+def test_get_or_set_stores_its_value_while_other_tags_are_being_invalidated():
+    backend = MeshCache("counts", {})
+    closures = meshcache.Cache("teas").region.bind().store.shared.closures
+    tags = tuple(tag_hash("teas", str(number)) for number in range(500))
+    closures.close(record := Invalidation(1, Scope.TAGS, b"", tags), monotonic())
+    try:
+        with rolled_back():
+            Tea.objects.create(name="white", price=1)
+            backend.get_or_set("teas", Tea.objects.count)
+            assert 4 == backend.incr("teas")
+    finally:
+        closures.open(record, monotonic())
+
+    assert backend.get("teas") is None
 
 
 def test_a_load_that_commits_its_own_write_is_stored():
