@@ -163,7 +163,7 @@ def register_cache(
             if holder is not None:
                 raise ConfigError(
                     f"the cache {origin.name!r} has the values of {holder}, and this "
-                    f"is {project}. Give each application a name, as with "
+                    f"is {project}. Give each application its own cluster, as with "
                     "MESHCACHE_CLUSTER=shop. If both are one application, set "
                     "MESHCACHE_CLUSTER=default."
                 )
