@@ -18,7 +18,7 @@ balancer refuses a page if its host already has 50 open requests.
 The caches:
 
     plain      meshcache with `replicas=0`
-    backups    meshcache with `replicas=1`
+    backups    meshcache with its default settings
     redis      one Redis server on a further host, without a CPU limit or timeouts
 
 They run one after the other. With `--together` they run at the same time, so that a

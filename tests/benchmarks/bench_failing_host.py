@@ -20,7 +20,7 @@ The faults:
 
 The caches:
 
-    backups    meshcache with `replicas=1`
+    backups    meshcache with its default settings
     plain      meshcache with `replicas=0`
     redis      django-redis with timeouts of 1 s. The failing host has the primary, and
                the first the replica. Three Sentinels fail over after 5 s.

@@ -179,7 +179,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[float]]:
         settings, redis = lab.settings, lab.network.address(last)
         del settings["MESHCACHE_SEED_INTERVAL"], settings["MESHCACHE_MAX_BYTES"]
         settings["MESHCACHE_SEEDS"] = settings["MESHCACHE_SEEDS"].rpartition(",")[0]
-        settings |= {"MESHCACHE_PRESET": "lan", "MESHCACHE_REPLICAS": "1"}
+        settings["MESHCACHE_PRESET"] = "lan"
         server = ["redis-server", "--protected-mode", "no", "--save", ""]
         launch(stack, [*lab.network.prefix(last), *server], dict(os.environ))
         hosts = sorted([*range(1, last)] * options.workers)

@@ -77,11 +77,10 @@ class Site:
 
     def _prepare_node(self, host: int) -> dict[str, str]:
         """Return the variables that configure meshcache on a host."""
-        variables = self.lab.prepare_host(host) | {
-            "MESHCACHE_REPLICAS": str(int(self._cache == "backups")),
-            "MESHCACHE_MAX_BYTES": "32MB",
-        }
-        del variables["MESHCACHE_SEED_INTERVAL"]
+        variables = self.lab.prepare_host(host)
+        del variables["MESHCACHE_SEED_INTERVAL"], variables["MESHCACHE_MAX_BYTES"]
+        if self._cache == "plain":
+            variables["MESHCACHE_REPLICAS"] = "0"
         return variables
 
     async def _is_settled(self, host: int) -> bool:
