@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import os
 import re
@@ -379,6 +380,7 @@ def test_every_helper_takes_a_long_argument_and_lets_go_of_it(pair, name, long, 
         return memoize(node.cache(name), lambda x: "loaded", key=key)
 
     here, there = map(define, pair)
+    gc.collect()  # Garbage of earlier tests may refer to it.
     references = sys.getrefcount(long)
     found = [here(long), here(long), there(long), there(long)]
     kept = sys.getrefcount(long) - references
