@@ -810,6 +810,7 @@ def test_a_loader_may_load_other_keys(spot, do):
     assert 1 == do(cache, "get", keys[1])
 
 
+@pytest.mark.slow
 def test_waiters_time_out_on_a_loader_that_hangs(spot, do, together, until):
     cache, key = spot.cache(), spot.key()
     release, begun = threading.Event(), threading.Event()

@@ -162,6 +162,7 @@ def test_changes_can_be_iterated_on_a_loop(make_node, runner):
     assert 0 == node.stats()["events"]["subscribers"]
 
 
+@pytest.mark.slow
 def test_each_change_is_logged_once_with_structured_fields(make_node, until, caplog):
     caplog.set_level("INFO", "meshcache.members")
     one, two = make_node(), make_node()

@@ -47,7 +47,10 @@ def write_value(shape, style, depth=0):
     return [list, tuple, Box, Sealed][kind - 3](items)
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize(
+    "seed",
+    [*range(10), *(pytest.param(n, marks=pytest.mark.slow) for n in range(10, 40))],
+)
 def test_generated_calls_are_invalidated_if_they_are_equal(cache, caplog, seed):
     cached, style = memoize(cache, lambda a, b=2.0: 1), Random(seed)
     values = [write_value(Random(seed + n // 3 * 1000), style) for n in range(6)]

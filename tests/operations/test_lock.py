@@ -70,6 +70,7 @@ def test_locks_are_apart_from_keys_clears_bypass_and_other_caches(solo, name):
         assert solo.cache(f"{name}2").lock("job").acquire(blocking=False)
 
 
+@pytest.mark.slow
 def test_a_cancelled_acquire_leaves_the_lock_free(pair, name, runner):
     async def cancel(lock, turns):
         task = asyncio.create_task(lock.aacquire())

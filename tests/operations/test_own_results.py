@@ -18,6 +18,8 @@ from hypothesis import strategies as st
 import meshcache
 from meshcache.testing import isolated, time_travel
 
+pytestmark = pytest.mark.slow
+
 
 @meshcache.register
 @dataclass

@@ -104,6 +104,7 @@ def read_half(pages):
     return found
 
 
+@pytest.mark.slow
 def test_a_scan_in_progress_postpones_shrinking(host, scan):
     pages, sets = scan(host), host.sets
     found = read_half(pages)

@@ -87,6 +87,7 @@ def test_small_entries_fit_into_a_store_that_was_full_of_large_ones(make, large)
 
 
 @pytest.mark.parametrize("large", [400, 407, 414, 421, 428, 435])
+@pytest.mark.slow
 def test_a_growing_index_evicts_only_what_its_memory_held(make, large):
     bench = make(SIZE)
     written = fill(bench, b"large", large, LARGE)

@@ -257,6 +257,7 @@ def test_an_invalid_address_gives_no_reply(node, read):
     assert [None] == read(connections_of(caller), owner.part(b"k"), seconds=0.05)
 
 
+@pytest.mark.slow
 def test_an_unreachable_node_does_not_affect_other_replies(node, read):
     caller, owner, gone = node(), node(), node()
     gone.upstream.address = "127.0.0.1:1"
@@ -335,6 +336,7 @@ def test_any_number_of_threads_and_loops_use_a_few_connections(node, read):
     assert len(owner.routes) <= MAX_BORROWED + 2
 
 
+@pytest.mark.slow
 def test_among_many_nodes_each_keeps_one_connection(node, read, until, monkeypatch):
     monkeypatch.setattr("meshcache.transport.pool.TOTAL_BORROWED", 1)
     mine, owner = connections_of(node()), node()

@@ -32,6 +32,8 @@ from meshcache.wire.recovery import (
 from tests.engine.calls import call, settle
 from tests.engine.stalls import fail_on_lock, returning
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_batch_of_small_records_fits_into_one_message():
     log = Log(memoryview(bytearray(64 * MAX_BATCH_RECORDS)))
@@ -141,7 +143,6 @@ def test_a_host_that_is_lost_again_needs_only_what_followed_its_first_backlog(wo
     assert [after] == [logged.record for logged in backlog]
 
 
-@pytest.mark.slow
 def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     mesh = world()
     mesh.start(2, hosts=2)

@@ -12,6 +12,8 @@ import pytest
 import meshcache
 from meshcache.testing import isolated, time_travel
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def database():

@@ -7,6 +7,8 @@ import pytest
 from meshcache.clock import monotonic
 from meshcache.testing import time_travel
 
+pytestmark = pytest.mark.slow
+
 KINDS = "writes", "deletes", "invalidations", "expiries", "evictions"
 
 
