@@ -99,22 +99,22 @@ class Port:
 class Waker:
     """Sends wake-ups to ports, opening its socket on first use. Thread-safe."""
 
-    __slots__ = ("_socket",)
+    __slots__ = ("_sockets",)
 
     def __init__(self) -> None:
-        self._socket: Socket | None = None
+        self._sockets: list[Socket] = []
+        """One socket, or more if several threads have used it first at once."""
 
     def wake(self, port: int) -> None:
         """Wake the process that listens at *port*, if there is one."""
-        sender = self._socket
-        if sender is None:
-            sender = Socket(socket.AF_INET, socket.SOCK_DGRAM)
-            sender.setblocking(False)
-            self._socket = sender
         with suppress(OSError):
-            sender.sendto(b"", ("127.0.0.1", port))
+            if not self._sockets:
+                sender = Socket(socket.AF_INET, socket.SOCK_DGRAM)
+                sender.setblocking(False)
+                self._sockets.append(sender)
+            self._sockets[0].sendto(b"", ("127.0.0.1", port))
 
     def close(self) -> None:
-        """Close the socket."""
-        if self._socket is not None:
-            self._socket.close()
+        """Close the sockets."""
+        for sender in self._sockets:
+            sender.close()
