@@ -80,8 +80,8 @@ from tests.hosts.shop.rush import POPULAR_FRAGMENTS, SESSIONS
 from tests.processes.namespaces import why_not
 
 CACHES = {
-    "plain": ("meshcache", "#0b62c4"),
-    "backups": ("with backups", "#b45309"),
+    "plain": ("no backups", "#b45309"),
+    "backups": ("meshcache", "#0b62c4"),
     "redis": ("Redis", "#555"),
 }
 WORKER_KINDS = "sync", "threads", "gevent", "asyncio"
