@@ -1,7 +1,7 @@
 """What a new worker and a whole deploy cost on many real hosts, and what they lose.
 
     python tests/benchmarks/bench_deploy.py [--quick] [--json] [--hosts 16 50]
-        [--replicas 1] [--only workers deploy]
+        [--replicas 1] [--only workers deploy stop]
 
 Each host is one process at its own loopback address, with `preset=lan`. Every host is a
 seed, as with a headless Service. The cluster holds 20,000 values of 1 KB.
@@ -11,6 +11,8 @@ seed, as with a headless Service. The cluster holds 20,000 values of 1 KB.
     deploy   Each host is replaced in turn. The old one stops as soon as the new one is
              ready, and the new one meanwhile reads and overwrites keys. At the end, one
              host reads all keys.
+    stop     The oldest host stops. The others' CPU time is counted until they have
+             settled.
 """
 
 from __future__ import annotations
@@ -79,7 +81,10 @@ def locate(host: int) -> str:
 class Cluster:
     """The running hosts, oldest first, and the latest version of each key."""
 
-    def __init__(self, stack: ExitStack, replicas: int, keys: int) -> None:
+    def __init__(
+        self, stack: ExitStack, replicas: int, keys: int, script: str = __file__
+    ) -> None:
+        self._script = script
         self._stack, self._numbers, self._random = stack, count(1), Random(1)
         folder = stack.enter_context(tempfile.TemporaryDirectory(dir=shared_memory()))
         self._folder = Path(folder)
@@ -99,7 +104,7 @@ class Cluster:
         home = self._folder / str(host)
         home.mkdir(0o700, exist_ok=True)
         own = {"MESHCACHE_BIND": locate(host), "MESHCACHE_RUNTIME_DIR": str(home)}
-        worker = Worker(__file__, self._environ | own)
+        worker = Worker(self._script, self._environ | own)
         self._stack.callback(worker.close)
         self._stack.callback(worker.process.kill)
         worker.ask(do="greet")
@@ -208,6 +213,17 @@ def measure_deploy(cluster: Cluster) -> dict[str, float]:
     }
 
 
+def measure_stop(cluster: Cluster) -> dict[str, float]:
+    leaving = cluster.hosts.pop(min(cluster.hosts))
+    others = [worker.process.pid for worker in cluster.hosts.values()]
+    before = read_cpu(others)
+    leaving.process.stdin.close()
+    leaving.process.wait(PATIENCE)
+    cluster.settle()
+    used = read_cpu(others) - before
+    return {"a host's stop, CPU ms of each other": 1000 * used / len(others)}
+
+
 def measure(hosts: int, options: argparse.Namespace) -> dict[str, float]:
     with ExitStack() as stack:
         cluster, row = Cluster(stack, options.replicas, options.keys), {}
@@ -222,6 +238,8 @@ def measure(hosts: int, options: argparse.Namespace) -> dict[str, float]:
             print(f"{hosts} hosts, so far: {row}", file=sys.stderr)  # A deploy is long.
         if "deploy" in options.only:
             row |= measure_deploy(cluster)
+        if "stop" in options.only:
+            row |= measure_stop(cluster)
         for worker in cluster.hosts.values():  # None reports another's death.
             worker.process.kill()
     return row
@@ -234,7 +252,7 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=20_000)
     parser.add_argument("--rounds", type=int, default=7, help="of a worker's start")
     parser.add_argument("--seconds", type=float, default=3.0, help="of each period")
-    scenes = ["workers", "deploy"]
+    scenes = ["workers", "deploy", "stop"]
     parser.add_argument("--only", nargs="+", choices=scenes, default=scenes)
     parser.add_argument("--quick", action="store_true", help="two hosts, briefly")
     parser.add_argument("--json", action="store_true")

@@ -3,7 +3,7 @@
     python tests/benchmarks/bench_growth.py [--quick] [--json] [--minutes 60]
         [--rate 200] [--leak BYTES] [--samples FILE]
 
-Two hosts of two workers run on loopback with `replicas=1`. Each worker makes every kind
+Two hosts of two workers run on loopback with backups. Each worker makes every kind
 of call from threads and from tasks, on keys and tags that keep changing, while a third
 host joins, and leaves or is killed, again and again. The first half of the run fills
 most bounded tables. A line is fitted to the samples of the second half, and the exit
@@ -54,7 +54,6 @@ SETTINGS = {
     "cluster": "growth",
     "secret": "the secret of a long run",
     "bind": "127.0.0.1:0",
-    "replicas": 1,
     "linger": 0,
     "max_bytes": "8MB",
     "near_entries": 200,
@@ -209,7 +208,7 @@ def fit_growth(samples: list[dict]) -> dict[str, float]:
     for name in ("calls", *ALLOWED):
         slope = linear_regression(hours, [sample[name] for sample in judged]).slope
         row[name] = round(slope * span)
-    return row
+    return row | {"last_private_kb": samples[-1]["private_kb"]}
 
 
 def main() -> None:
@@ -235,7 +234,7 @@ def main() -> None:
         print(json.dumps(rows))
     else:
         for cells in (rows[0].keys(), *(row.values() for row in rows)):
-            print(*(f"{cell:>14}" for cell in cells))
+            print(*(f"{cell:>15}" for cell in cells))
     grown = [name for name in ALLOWED if any(row[name] > ALLOWED[name] for row in rows)]
     if grown and not options.quick:
         sys.exit(f"a worker keeps growing: {', '.join(grown)}")

@@ -12,6 +12,8 @@ not pay for importing meshcache.
 from __future__ import annotations
 
 import os
+import sys
+from pathlib import Path
 
 import django
 from django.conf import settings
@@ -42,10 +44,13 @@ def describe_cache(name):
     }
 
 
+# meshcache imports each module with `depends_on` in the top-level package of the URLs.
+# As `tests.hosts.shop`, every worker would thus import the helpers of other tests.
+sys.path.append(str(Path(__file__).parents[1]))
 settings.configure(
     SECRET_KEY="the key of the fault run",
     ALLOWED_HOSTS=["*"],
-    ROOT_URLCONF="tests.hosts.shop." + ("rush_views" if REDIS else "views"),
+    ROOT_URLCONF="shop." + ("rush_views" if REDIS else "views"),
     INSTALLED_APPS=[
         *(f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")),
         *(() if REDIS else ["meshcache"]),
@@ -77,7 +82,7 @@ settings.configure(
 django.setup()
 
 if __name__ == "__main__":
-    from tests.hosts.shop.views import create_database
+    from shop.views import create_database
 
     create_database()
 else:
