@@ -44,7 +44,6 @@ COMMANDS = {
     "deploy": "bench_deploy.py --only workers deploy",
     "stop": "bench_deploy.py --only stop --hosts 4 --keys 1500",
     "descriptors": "bench_descriptors.py",
-    "growth": "bench_growth.py --minutes 10",
     "gossip": "bench_gossip.py",
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
