@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple, final
 
-from meshcache.clock import NEVER
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.liveness import extend_if_busy
@@ -22,7 +21,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.backfills import Backfills
 from meshcache.engine.replication.deferrals import Deferrals
-from meshcache.engine.replication.merging import ReleasedPartitions, has_reunited
+from meshcache.engine.replication.merging import ReleasedPartitions
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.tasks import Future, Task
 from meshcache.store.partitions import pack, unpack
@@ -32,9 +31,6 @@ from meshcache.wire.recovery import PartitionsReleased
 
 SILENCE_TIMEOUT: Final = 10.0
 """Seconds of unanswered claims, one after the other, until a host counts as empty."""
-
-REPEAT_TIMEOUT: Final = 5.0
-"""Seconds for which a host that has only repeated a release counts as empty."""
 
 
 class Standoff(NamedTuple):
@@ -103,22 +99,14 @@ class Claims:
         self._backfills = backfills
         self._deferrals = deferrals
         self._silences: dict[bytes, tuple[float, float]] = {}
-        self._repeated_at: dict[bytes, float] = {}
         self.unanswered: dict[bytes, set[int]] = {}
 
     def forget_departed(self) -> None:
-        """Forget the silences and repeats of hosts that are no longer members."""
-        for host_id in self._repeated_at.keys() - self._peers.host_ids.keys():
-            del self._repeated_at[host_id]
+        """Forget the silences of hosts that are no longer members."""
         for host_id in self._silences.keys() - self._peers.host_ids.keys():
             del self._silences[host_id]
         for host_id in self.unanswered.keys() - self._silences.keys():
             del self.unanswered[host_id]
-
-    def may_have_side(self, host_id: bytes) -> bool:
-        """Return whether a host's offer may be about more than it has released."""
-        since = self._context.count_waited(self._repeated_at.get(host_id, -NEVER))
-        return since > REPEAT_TIMEOUT or has_reunited(self._context, self._manager)
 
     def claim_from_all(
         self, asked: set[int], merging: set[bytes], standoff: Standoff | None
@@ -201,8 +189,6 @@ class Claims:
         release, refused = ReleasedPartitions.decode(answer), {*unpack(answer.refused)}
         repeated = self._backfills.confirm_repeated(peer, release)
         together.merged |= repeated
-        if repeated and repeated >= release.histories.keys():
-            self._repeated_at[host_id] = self._context.now
         return refused | (
             yield from self._backfills.accept(host_id, release, refused | repeated)
         )

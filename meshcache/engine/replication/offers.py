@@ -6,8 +6,8 @@ never ask. An *offer* makes it claim the partition and merge the entries (`arriv
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
-from itertools import chain
 from typing import Final, final
 
 from meshcache.engine.cluster.cluster import Cluster
@@ -20,10 +20,23 @@ from meshcache.engine.replication.merging import (
     has_reunited,
 )
 from meshcache.engine.tasks import Task
-from meshcache.wire.messages import PartitionsOffered
+from meshcache.model import Member
+from meshcache.store.partitions import pack
+from meshcache.wire.handover import PartitionsOffered, SideOffered
 
 OFFER_INTERVAL: Final = 0.1
 """Seconds between offers after a split, while an owner may serve stale entries."""
+
+_SIDE_REVISION: Final = 9
+
+
+def adapt_offer(
+    offer: PartitionsOffered | SideOffered, receiver: Member
+) -> PartitionsOffered | SideOffered:
+    """Return *offer* in a form that the release of *receiver* can read."""
+    if receiver.revision < _SIDE_REVISION:
+        return PartitionsOffered(offer.sender)
+    return offer
 
 
 @final
@@ -58,14 +71,14 @@ class Offers:
             return
         self._due_at = max(self._due_at, context.now + timers.offer_interval)
         owners = self._ownership.host_ids()
+        served: defaultdict[bytes, list[int]] = defaultdict(list)
+        for partition in review.misplaced:
+            served[owners[partition]].append(partition)
         # An owner that had its own entries does not notice if a release was lost.
-        host_ids = {owners[p] for p in chain(review.misplaced, review.leaving)}
+        host_ids = {*served, *(owners[p] for p in review.leaving)} - self._unread
         for peer in self._peers.choose_on_other_holders(context.me.host_id):
-            if (
-                peer.member.host_id in host_ids
-                and peer.member.host_id not in self._unread
-            ):
-                context.run(self._send(peer))
+            if peer.member.host_id in host_ids:
+                context.run(self._send(peer, served[peer.member.host_id]))
 
     def _repeat(self) -> Task[None]:
         self._is_repeating = True
@@ -73,12 +86,14 @@ class Offers:
         self._is_repeating = False
         self.send_due()
 
-    def _send(self, peer: Peer) -> Task[None]:
+    def _send(self, peer: Peer, served: list[int]) -> Task[None]:
         """Send an offer, and a ping whose reply shows that the offer has been read."""
+        me = self._context.me.node_id
+        offer = SideOffered(me, pack(served)) if served else PartitionsOffered(me)
         self._unread.add(peer.member.host_id)
         yield from self._calls.ping(
             peer,
-            preceded_by=PartitionsOffered(self._context.me.node_id),
+            preceded_by=adapt_offer(offer, peer.member),
             avoided_too=True,
             may_be_slow=True,
             queue=Queue.BACKGROUND,

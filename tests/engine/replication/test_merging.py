@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache import model
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication import merging, replication
 from meshcache.engine.replication.backfills import Backfills
 from meshcache.engine.replication.source import Departures
 from meshcache.hashing import PARTITIONS
+from meshcache.model import REVISION
 from meshcache.store.partitions import State
 from meshcache.store.recovery.lineage import Lineage
 from meshcache.store.stream import StreamReader
+from meshcache.wire.handover import SideOffered
 from meshcache.wire.recovery import PartitionsReleased
 from meshcache.wire.replication import AssignBackups
 from tests.engine.calls import settle
@@ -200,10 +203,19 @@ def test_a_host_that_returns_and_dies_in_the_merge_takes_no_key_with_it(
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
-def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(world, replicas):
+@pytest.mark.parametrize(
+    ("have_met", "revision"), [(True, 8), (True, REVISION), (False, REVISION)]
+)
+def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(
+    world, monkeypatch, replicas, have_met, revision
+):
+    monkeypatch.setattr(model, "REVISION", revision)
     mesh = world(replicas=replicas)
-    mesh.start(2, 2)
     simulator, missed, held_for = mesh.simulator, [], 0
+    if have_met:
+        mesh.start(2, 2)
+    else:
+        simulator.start(2, hosts=2)
 
     def get_cache(seat):
         return mesh.cache(seat, "c", near_ttl=0)
@@ -219,6 +231,7 @@ def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(world, replicas
     for host in range(2):
         mesh.do(host, log_in)
     releases = Hold(mesh, PartitionsReleased)
+    unreadable = Hold(mesh, *[SideOffered] * (revision < REVISION))
     simulator.heal()
     mesh.find_each_other()
     for step in range(400):
@@ -230,6 +243,7 @@ def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(world, replicas
     simulator.advance(1)
 
     assert releases.is_released
+    assert [] == unreadable.messages
     assert [False] * 800 == missed
 
 
@@ -249,3 +263,20 @@ def test_a_new_host_gets_its_backups_while_its_source_keeps_offering(world):
     assignments.release()
 
     simulator.advance_until(mesh.settled, within=2)
+
+
+def test_an_offer_of_what_was_handed_over_delays_no_miss(world):
+    mesh = world(replicas=1)
+    mesh.start(1, 1)
+    simulator, assignments = mesh.simulator, Hold(mesh, AssignBackups, by="host-1")
+    simulator.start(1, hosts=2)
+    mesh.find_each_other()
+    simulator.advance_until(lambda: bool(assignments.held), within=4)
+    simulator.advance_until(lambda: not mesh.states("host-1")[State.ARRIVING], within=2)
+    releases = Hold(mesh, PartitionsReleased)
+    simulator.advance_until(lambda: bool(releases.held), within=4)
+
+    answers = mesh.begin(mesh.node_on("host-1"), mesh.read, mesh.key_on("host-1"))
+    simulator.advance(0.05)
+
+    assert [None] == answers
