@@ -108,6 +108,10 @@ class Claims:
         for host_id in self.unanswered.keys() - self._silences.keys():
             del self.unanswered[host_id]
 
+    def is_silent(self, host_id: bytes) -> bool:
+        """Return whether the last claim to a host went unanswered."""
+        return host_id in self._silences
+
     def claim_from_all(
         self, asked: set[int], merging: set[bytes], standoff: Standoff | None
     ) -> Task[Answers]:

@@ -9,8 +9,8 @@ as before, and a call for a missing key is repeated. To the other nodes, and to 
 sibling that takes over, this is the beginning of the merge.
 
 A host also keeps offering what it has handed over, until that has become its backup.
-Such an offer names no partition that it serves, and causes no marks. They would delay
-those backups, and the owner's misses, in every deploy.
+Such an offer names no unreleased partition, and causes no marks. They would delay those
+backups, and the owner's misses, in every deploy.
 """
 
 from __future__ import annotations

@@ -62,8 +62,8 @@ class Offers:
         if not review.misplaced and not review.leaving:
             self._due_at = context.now + timers.offer_delay
             return
-        is_unclaimed = review.misplaced or self._has_orphans(review.leaving)
-        is_urgent = bool(is_unclaimed) and has_reunited(context, self._manager)
+        unreleased = [*review.misplaced, *self._list_orphans(review.leaving)]
+        is_urgent = bool(unreleased) and has_reunited(context, self._manager)
         if is_urgent and not self._is_repeating:
             context.run(self._repeat())
         is_due = is_urgent or context.now >= self._due_at
@@ -71,14 +71,14 @@ class Offers:
             return
         self._due_at = max(self._due_at, context.now + timers.offer_interval)
         owners = self._ownership.host_ids()
-        served: defaultdict[bytes, list[int]] = defaultdict(list)
-        for partition in review.misplaced:
-            served[owners[partition]].append(partition)
+        sides: defaultdict[bytes, list[int]] = defaultdict(list)
+        for partition in unreleased:
+            sides[owners[partition]].append(partition)
         # An owner that had its own entries does not notice if a release was lost.
-        host_ids = {*served, *(owners[p] for p in review.leaving)} - self._unread
+        host_ids = {*sides, *(owners[p] for p in review.leaving)} - self._unread
         for peer in self._peers.choose_on_other_holders(context.me.host_id):
             if peer.member.host_id in host_ids:
-                context.run(self._send(peer, served[peer.member.host_id]))
+                context.run(self._send(peer, sides[peer.member.host_id]))
 
     def _repeat(self) -> Task[None]:
         self._is_repeating = True
@@ -86,10 +86,10 @@ class Offers:
         self._is_repeating = False
         self.send_due()
 
-    def _send(self, peer: Peer, served: list[int]) -> Task[None]:
+    def _send(self, peer: Peer, side: list[int]) -> Task[None]:
         """Send an offer, and a ping whose reply shows that the offer has been read."""
         me = self._context.me.node_id
-        offer = SideOffered(me, pack(served)) if served else PartitionsOffered(me)
+        offer = SideOffered(me, pack(side)) if side else PartitionsOffered(me)
         self._unread.add(peer.member.host_id)
         yield from self._calls.ping(
             peer,
@@ -100,6 +100,6 @@ class Offers:
         )
         self._unread.discard(peer.member.host_id)
 
-    def _has_orphans(self, partitions: Iterable[int]) -> bool:
+    def _list_orphans(self, partitions: Iterable[int]) -> list[int]:
         ledger = self._manager.recovery.ledger
-        return any(ledger.is_orphaned(p) or ledger.is_dormant(p) for p in partitions)
+        return [p for p in partitions if ledger.is_orphaned(p) or ledger.is_dormant(p)]

@@ -280,3 +280,37 @@ def test_an_offer_of_what_was_handed_over_delays_no_miss(world):
     simulator.advance(0.05)
 
     assert [None] == answers
+
+
+@pytest.mark.parametrize(("has_restarted", "claims"), [(True, 1), (False, 2)])
+def test_a_dormant_side_or_one_whose_release_is_late_does_not_miss(
+    world, has_restarted, claims
+):
+    mesh = world(replicas=int(has_restarted))
+    simulator, keys = mesh.simulator, range(40)
+
+    async def write(seat):
+        await mesh.cache(seat, "c", ttl=None).aset_many(dict.fromkeys(keys, 1))
+
+    async def count(seat):
+        return len(await mesh.cache(seat, "c", ttl=None).aget_many(keys))
+
+    simulator.start(2, hosts=2)
+    simulator.partition([0], [1])
+    simulator.advance(20)
+    mesh.do(1, write)
+    releases = Hold(mesh, PartitionsReleased, by="host-1")
+    simulator.heal()
+    if has_restarted:
+        mesh.stop_host("host-1")
+        simulator.advance(1)
+        mesh.add_worker("host-1")
+    mesh.find_each_other()
+    simulator.advance_until(lambda: len(releases.held) == claims, within=5)
+
+    counts = mesh.begin(0, count)
+    simulator.advance(0.1)
+    releases.release()
+    simulator.advance(2)
+
+    assert [len(keys)] == counts
