@@ -28,7 +28,7 @@ from meshcache.lifecycle.testruns import STANDALONE
 from meshcache.logs import flush_logs
 from meshcache.store import reserves
 from meshcache.threads import STACK_NAME
-from tests.selection import has_only_slow_tests, mark_release_tests
+from tests.selection import check_slow_marks, has_only_slow_tests, mark_release_tests
 
 PATIENCE = 10.0
 """Seconds until `until` gives up. Nothing takes long; a loaded machine may."""
@@ -73,6 +73,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    check_slow_marks(items)
     mark_release_tests(items)
     # Start the files with the longest timeouts first, so that none runs alone.
     longest: dict[object, float] = {}

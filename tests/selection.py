@@ -18,6 +18,13 @@ def has_only_slow_tests(path: Path) -> bool:
     return path.match("test_*.py") and bool(_SLOW_MODULE.search(path.read_bytes()))
 
 
+def check_slow_marks(items: list[pytest.Item]) -> None:
+    """Refuse a test that neither the quick run nor the long ones would select."""
+    for path in {item.path for item in items if not item.get_closest_marker("slow")}:
+        if has_only_slow_tests(path):
+            raise pytest.UsageError(f"a second pytestmark in {path} hides its slow one")
+
+
 def mark_release_tests(items: list[pytest.Item]) -> None:
     """Mark as `release` each slow variant that no `release_unless` mark keeps."""
     functions = defaultdict(list)

@@ -17,9 +17,7 @@ from tests.engine.invalidation.test_outbox import (
     operation,
 )
 
-pytestmark = pytest.mark.slow
-
-pytestmark = pytest.mark.parametrize("kind", ["tag", "clear"])
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", ["tag", "clear"])]
 
 
 @pytest.fixture
@@ -35,7 +33,7 @@ def read_log(mesh, node):
     return [(logged.record.id, logged.progress) for logged in log.read()]
 
 
-def test_healthy_hosts_get_two_direct_requests_and_log_one(world, by_engine, kind):
+def test_healthy_hosts_get_two_direct_requests_and_log_the_records(world, by_engine, kind):
     mesh = fill(world(), 3, 3)
     assert all(count_old(mesh, node) for node in range(3))
 
@@ -44,9 +42,11 @@ def test_healthy_hosts_get_two_direct_requests_and_log_one(world, by_engine, kin
     assert ([], 4) == (by_engine, mesh.requests[INVALIDATE])
     assert [0, 0, 0] == [count_old(mesh, node) for node in range(3)]
     assert count_old(mesh, 1, "other")
-    ((number, progress),) = read_log(mesh, 0)
-    assert Progress.CONFIRMED == progress
-    assert [(number, Progress.RECEIVED)] == read_log(mesh, 1) == read_log(mesh, 2)
+    numbers, progress = zip(*read_log(mesh, 0), strict=True)
+    # A clear also invalidates the tag of the results that are built on its cache.
+    assert (Progress.CONFIRMED,) * (2 if kind == "clear" else 1) == progress
+    received = [(number, Progress.RECEIVED) for number in numbers]
+    assert received == read_log(mesh, 1) == read_log(mesh, 2)
 
 
 def test_only_the_first_call_after_a_quiet_time_needs_the_engine(
@@ -62,7 +62,6 @@ def test_only_the_first_call_after_a_quiet_time_needs_the_engine(
 
 
 @pytest.mark.parametrize("rounds", [0, 1])
-@pytest.mark.slow
 def test_a_host_that_misses_a_round_fails_the_call(world, by_engine, kind, rounds):
     mesh = fill(world(), 3, 3)
 
