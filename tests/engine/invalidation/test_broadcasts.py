@@ -33,7 +33,9 @@ def read_log(mesh, node):
     return [(logged.record.id, logged.progress) for logged in log.read()]
 
 
-def test_healthy_hosts_get_two_direct_requests_and_log_the_records(world, by_engine, kind):
+def test_healthy_hosts_get_two_direct_requests_and_log_the_records(
+    world, by_engine, kind
+):
     mesh = fill(world(), 3, 3)
     assert all(count_old(mesh, node) for node in range(3))
 
