@@ -247,12 +247,19 @@ def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(
     assert [False] * 800 == missed
 
 
-def test_a_new_host_gets_its_backups_while_its_source_keeps_offering(world):
+def add_host_without_backups(world):
+    """Add a second host, and hold back its requests for backups."""
     mesh = world(replicas=1)
     mesh.start(1, 1)
-    simulator, assignments = mesh.simulator, Hold(mesh, AssignBackups, by="host-1")
-    simulator.start(1, hosts=2)
+    assignments = Hold(mesh, AssignBackups, by="host-1")
+    mesh.simulator.start(1, hosts=2)
     mesh.find_each_other()
+    return mesh, assignments
+
+
+def test_a_new_host_gets_its_backups_while_its_source_keeps_offering(world):
+    mesh, assignments = add_host_without_backups(world)
+    simulator = mesh.simulator
     simulator.advance(4)
     assert mesh.states("host-0")[State.LEAVING]
 
@@ -266,11 +273,8 @@ def test_a_new_host_gets_its_backups_while_its_source_keeps_offering(world):
 
 
 def test_an_offer_of_what_was_handed_over_delays_no_miss(world):
-    mesh = world(replicas=1)
-    mesh.start(1, 1)
-    simulator, assignments = mesh.simulator, Hold(mesh, AssignBackups, by="host-1")
-    simulator.start(1, hosts=2)
-    mesh.find_each_other()
+    mesh, assignments = add_host_without_backups(world)
+    simulator = mesh.simulator
     simulator.advance_until(lambda: bool(assignments.held), within=4)
     simulator.advance_until(lambda: not mesh.states("host-1")[State.ARRIVING], within=2)
     releases = Hold(mesh, PartitionsReleased)
