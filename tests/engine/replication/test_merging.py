@@ -277,10 +277,10 @@ def test_an_offer_of_what_was_handed_over_delays_no_miss(world):
     simulator = mesh.simulator
     simulator.advance_until(lambda: bool(assignments.held), within=4)
     simulator.advance_until(lambda: not mesh.states("host-1")[State.ARRIVING], within=2)
-    releases = Hold(mesh, PartitionsReleased)
+    key, releases = mesh.key_on("host-1"), Hold(mesh, PartitionsReleased)
     simulator.advance_until(lambda: bool(releases.held), within=4)
 
-    answers = mesh.begin(mesh.node_on("host-1"), mesh.read, mesh.key_on("host-1"))
+    answers = mesh.begin(mesh.node_on("host-1"), mesh.read, key)
     simulator.advance(0.05)
 
     assert [None] == answers
