@@ -12,7 +12,7 @@ from meshcache import Cache
 from meshcache.clock import monotonic
 from meshcache.model import MISSING
 from meshcache.operations import lookups
-from meshcache.runtime.loading.chain import loading
+from meshcache.runtime.loading.chain import ActiveLoad
 from meshcache.store.generations import NearStamp
 from meshcache.store.near import Near
 from meshcache.store.tags import Sketch
@@ -58,7 +58,7 @@ class Process:
         self.near.put(key, [self.now], expires, stamp, 1, self.now, self.shelf, tags)
 
     def call(self, call, is_loading):
-        scope = loading((1,))
+        scope = ActiveLoad((1,))
         if is_loading:
             scope.__enter__()
         value = lookups.find_near_call(self.region, lambda: self.now, *call)

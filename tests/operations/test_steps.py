@@ -11,7 +11,7 @@ import pytest
 
 from meshcache.errors import LoadTimeout
 from meshcache.operations.steps import CallLoader, arun, run
-from meshcache.runtime.loading.chain import current_chain, loading
+from meshcache.runtime.loading.chain import ActiveLoad, current_chain
 
 place = contextvars.ContextVar("place", default="outside")
 
@@ -29,7 +29,7 @@ def steps_of(*loaders, timeout=10.0):
     results = []
     for loader in loaders:
         try:
-            results.append((yield CallLoader(loader, loading((7,)), timeout)))
+            results.append((yield CallLoader(loader, ActiveLoad((7,)), timeout)))
         except Exception as error:  # noqa: BLE001 - it is what came of it
             results.append(error)
     return results
@@ -54,7 +54,7 @@ def test_an_operation_can_catch_the_error_of_a_step(perform):
 
 def test_an_error_raised_by_the_operation_reaches_its_caller(perform):
     def steps():
-        yield CallLoader(int, loading(()), 1.0)
+        yield CallLoader(int, ActiveLoad(()), 1.0)
         raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine"):
@@ -76,7 +76,7 @@ def test_stop_iteration_from_a_loader_does_not_end_the_operation(chained):
         raise chained
 
     def steps():
-        yield CallLoader(broken, loading(()), 1.0)
+        yield CallLoader(broken, ActiveLoad(()), 1.0)
 
     with pytest.raises(StopIteration) as caught:
         run(None, steps())
@@ -90,7 +90,7 @@ def test_runtime_error_from_a_generator_inside_a_loader_is_not_unwrapped():
         yield next(iter(()))
 
     def steps():
-        yield CallLoader(lambda: list(generator()), loading(()), 1.0)
+        yield CallLoader(lambda: list(generator()), ActiveLoad(()), 1.0)
 
     with pytest.raises(RuntimeError, match="generator raised StopIteration"):
         run(None, steps())
@@ -146,7 +146,7 @@ def test_cancelling_a_task_runs_the_cleanup_of_its_operation():
 
     def steps():
         try:
-            yield CallLoader(asyncio.Event().wait, loading(()), 10.0)
+            yield CallLoader(asyncio.Event().wait, ActiveLoad(()), 10.0)
         except BaseException as error:
             cleaned.append(type(error))
             raise

@@ -15,7 +15,7 @@ from meshcache.config import Config
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.ops import Register, RunEnded
 from meshcache.logs import Logger
-from meshcache.runtime.loading.chain import loading
+from meshcache.runtime.loading.chain import ActiveLoad
 from meshcache.runtime.loading.failures import failure_of
 from meshcache.runtime.loading.loops import Loops, Work, silence_destroy_warning
 from meshcache.threads import new_queue, start_thread
@@ -131,7 +131,7 @@ class Loaders:
         while (job := self._jobs.get()) is not None:
             loader, effect = job
             try:
-                with loading(effect.chain):
+                with ActiveLoad(effect.chain):
                     loaded = loader.load(effect.key, effect.args)
                 ended = RunEnded(effect.run, *loaded)
             except BaseException as error:  # noqa: BLE001 - it goes to every waiter
@@ -177,7 +177,7 @@ class Loaders:
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         try:
-            with loading(effect.chain):
+            with ActiveLoad(effect.chain):
                 async with asyncio.timeout(self._timeout):
                     loaded = await loader.aload(effect.key, effect.args)
         except asyncio.CancelledError:

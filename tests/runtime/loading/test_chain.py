@@ -7,7 +7,7 @@ import contextvars
 
 import pytest
 
-from meshcache.runtime.loading.chain import current_chain, loading
+from meshcache.runtime.loading.chain import ActiveLoad, current_chain
 
 
 def test_chain_is_empty_outside_loaders():
@@ -15,25 +15,25 @@ def test_chain_is_empty_outside_loaders():
 
 
 def test_chain_lists_the_enclosing_loads():
-    with loading((1, 2)):
+    with ActiveLoad((1, 2)):
         assert (1, 2) == current_chain()
-        with loading((*current_chain(), 3)):
+        with ActiveLoad((*current_chain(), 3)):
             assert (1, 2, 3) == current_chain()
         assert (1, 2) == current_chain()
     assert () == current_chain()
 
 
 def test_exception_closes_the_scope():
-    with pytest.raises(KeyError), loading((1,)):
+    with pytest.raises(KeyError), ActiveLoad((1,)):
         raise KeyError
 
     assert () == current_chain()
 
 
 def test_copied_context_sees_the_scope_only_while_it_is_open():
-    with loading((1,)):
+    with ActiveLoad((1,)):
         left = contextvars.copy_context()
-        with loading((1, 2)):
+        with ActiveLoad((1, 2)):
             deeper = contextvars.copy_context()
         assert (1,) == left.run(current_chain)
         # The link of 1 that the inner load made is closed with it.
@@ -44,7 +44,7 @@ def test_copied_context_sees_the_scope_only_while_it_is_open():
 
 def test_the_chain_follows_tasks_and_threads():
     async def main():
-        with loading((1,)):
+        with ActiveLoad((1,)):
             task = asyncio.create_task(asyncio.to_thread(current_chain))
             return await task
 
