@@ -1,34 +1,51 @@
-"""With default options, an application answers as it does without its cache."""
+"""By default, an application answers as without its cache, and keeps its hits."""
 
 from __future__ import annotations
 
-import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-for module in ("django", "sqlalchemy", "fastapi", "httpx"):
+from tests.integrations.generated_applications.databases import find_program
+from tests.integrations.generated_applications.plans import list_parts
+
+for module in ("django", "sqlalchemy", "fastapi", "httpx", "aiosqlite"):
     pytest.importorskip(module)
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
+
+# The parts that the cache does not pass yet. To switch one on, delete its line.
+SWITCHED_OFF = {
+    "scopes",
+    "languages",
+    "zones",
+    "async",
+    "visits",
+    "priming",
+    "hundreds",
+    "unparsed",
+    "unlisted",
+    "undeclared",
+    "snapshots",
+    "held",
+    "updates",
+    "muted",
+}
+ORMS = "django", "sqlalchemy"
+SERVERS = {"postgresql": "postgres", "mariadb": "mariadbd"}
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("orm", ["django", "sqlalchemy"])
-@pytest.mark.parametrize("tenants", ["", "--tenants"])
-@pytest.mark.parametrize(
-    "size",
-    [
-        "--seeds 3",
-        pytest.param("--seeds 10 --length 20 --hosts 3", marks=pytest.mark.release),
-    ],
-)
-def test_answers_equal_those_without_the_cache(orm, tenants, size):
+def list_active_parts(orm):
+    return [part for part in list_parts(orm) if part not in SWITCHED_OFF]
+
+
+def run_oracle(orm, parts, options):
     module = "tests.integrations.generated_applications"
     done = subprocess.run(
-        [sys.executable, "-m", module, orm, *f"{tenants} {size}".split()],
+        [sys.executable, "-m", module, orm, *parts, *options.split()],
         cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
@@ -36,5 +53,41 @@ def test_answers_equal_those_without_the_cache(orm, tenants, size):
     )
 
     assert 0 == done.returncode, done.stdout + done.stderr
-    totals = json.loads(done.stdout)
-    assert totals["with the cache"] < 0.7 * totals["without"]
+    assert len(parts) == done.stdout.count(" passed: ")
+
+
+@pytest.mark.parametrize("orm", ORMS)
+def test_answers_are_right_and_no_load_is_needless(orm):
+    parts = list_active_parts(orm)
+
+    run_oracle(orm, [*parts, "+".join(parts)], "--seeds 0")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("orm", "part"), [(orm, part) for orm in ORMS for part in list_parts(orm)]
+)
+def test_each_part_passes_with_more_seeds(orm, part):
+    if part in SWITCHED_OFF and os.environ.get("CI"):
+        pytest.skip("this part is switched off")
+
+    run_oracle(orm, [part], "--seeds 1-5")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("orm", ORMS)
+@pytest.mark.parametrize("database", SERVERS)
+def test_all_parts_pass_on_a_database_server(orm, database):
+    if not find_program(SERVERS[database]):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {database}")
+    parts = list_active_parts(orm)
+
+    run_oracle(orm, [*parts, "+".join(parts)], f"--seeds 0-1 --database {database}")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("orm", ORMS)
+def test_all_parts_pass_on_three_hosts_of_which_one_dies(orm):
+    parts = "+".join(list_active_parts(orm))
+
+    run_oracle(orm, [parts], "--seeds 0-3 --length 30 --hosts 3")

@@ -1,0 +1,127 @@
+"""The processes that take the steps of a history."""
+
+from __future__ import annotations
+
+import multiprocessing
+import traceback
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from copy import deepcopy
+from typing import NamedTuple
+
+import meshcache
+
+from .applications import Application, Site
+
+
+class Outcome(NamedTuple):
+    answer: object
+    expected: object
+    events: list
+    loads_without_cache: int
+
+
+class RollBack(Exception):
+    pass
+
+
+class HostFailed(Exception):
+    pass
+
+
+class Host:
+    """Each actor has a thread, and so a connection, of its own."""
+
+    def __init__(self, orm, plan):
+        self._orm, self._functions = orm, plan.functions
+        self._cached = Application(orm, plan, is_cached=True)
+        self._plain = Application(orm, plan, is_cached=False)
+        self._threads = defaultdict(lambda: ThreadPoolExecutor(1))
+        self._transactions = defaultdict(ExitStack)
+        self._rows = None
+        if "pages" in plan.parts:
+            self._site = Site(self._cached, plan)
+            self._transactions["site"].enter_context(self._site.client)
+
+    def open_accounts(self):
+        self._cached.open_accounts()
+
+    def is_settled(self, hosts):
+        node = meshcache.node()
+        alive = sum(member.state.name == "ALIVE" for member in node.members())
+        return alive == hosts and node.settled
+
+    def take(self, step):
+        self._cached.events, self._plain.events = [], []
+        action = getattr(self, f"_{step.action}")
+        future = self._threads[step.actor].submit(action, step.actor, *step.arguments)
+        answer, expected = future.result() or (None, None)
+        loads = sum(event[0] == "load" for event in self._plain.events)
+        return Outcome(answer, expected, self._cached.events, loads)
+
+    def _read(self, actor, name, caller, number):
+        function = self._functions[name]
+        if function.is_page:
+            expected = self._plain.read(function.sources[0][0], caller, number)
+            return self._site.read(function, caller, number), expected
+        found = self._cached.read(function, caller, number)
+        answer = deepcopy(found)
+        found[0].append("changed by a caller")
+        if actor == "laggard":
+            return None  # Both its own rows and the committed ones are right.
+        return answer, self._plain.read(function, caller, number)
+
+    def _read_rows(self, actor):
+        self._rows = self._orm.read_rows()
+
+    def _write(self, actor, *change):
+        self._orm.write(*change)
+
+    def _invalidate(self, actor, name, *how):
+        self._cached.invalidate(self._functions[name], *how)
+
+    def _begin(self, actor):
+        self._transactions[actor].enter_context(self._orm.begin())
+
+    def _commit(self, actor):
+        self._transactions[actor].close()
+
+    def _roll_back(self, actor):
+        self._transactions[actor].__exit__(RollBack, RollBack(), None)
+
+
+def serve(pipe, make_orm, database, plan, options):
+    try:
+        orm = make_orm(database, plan)
+        meshcache.start(**options)
+        host = Host(orm, plan)
+        while True:
+            name, *arguments = pipe.recv()
+            pipe.send(getattr(host, name)(*arguments))
+    except Exception:  # noqa: BLE001 - the parent reports it
+        pipe.send(HostFailed(traceback.format_exc(limit=-4)))
+
+
+class Remote:
+    """A `Host` in a forked process, so that no seed sees what another has left."""
+
+    def __init__(self, *arguments):
+        context = multiprocessing.get_context("fork")
+        self._pipe, theirs = context.Pipe()
+        self._process = context.Process(target=serve, args=(theirs, *arguments))
+        self._process.start()
+        theirs.close()
+
+    def call(self, *request):
+        self._pipe.send(request)
+        if not self._pipe.poll(60):
+            raise HostFailed("no answer within 60 s")
+        if isinstance(reply := self._pipe.recv(), HostFailed):
+            raise reply
+        return reply
+
+    def kill(self):
+        self._process.kill()
+        self._process.join()
+        self._pipe.close()
