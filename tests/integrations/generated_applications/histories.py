@@ -77,7 +77,7 @@ class History:
             "updates" in self._parts
         )
         methods += ["save_muted"] * 2 * ("muted" in self._parts)
-        methods += ["procedure"] * 2 * ("unparsed" in self._parts and may_be_unparsed)
+        methods += ["procedure"] * 4 * ("unparsed" in self._parts and may_be_unparsed)
         method = self._random.choice(methods)
         has_kinds = self._parts & {"unlisted", "undeclared"} and method != "procedure"
         table = self._random.choice(["item", "kind"]) if has_kinds else "item"

@@ -10,7 +10,7 @@ PARTS = {
     "basic": "nested functions, each way to invalidate, commits and rollbacks",
     "batches": "functions of `memoize_many`",
     "pages": "a cached page for each function",
-    "tenants": "all functions have a tenant; Django's KEY_FUNCTION reads a thread-local",
+    "tenants": "a tenant in all functions; Django's KEY_FUNCTION reads a thread-local",
     "scopes": "a scope on only some functions, a scoped cache, and `scope=None`",
     "languages": "some functions translate, with or without LocaleMiddleware",
     "zones": "some functions read the time zone",
