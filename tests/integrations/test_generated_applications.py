@@ -22,7 +22,7 @@ SWITCHED_OFF = {
     "scopes",
     "languages",
     "zones",
-    "async",
+    "async+tenants",
     "visits",
     "priming",
     "hundreds",
@@ -42,6 +42,12 @@ def list_active_parts(orm):
     return [part for part in list_parts(orm) if part not in SWITCHED_OFF]
 
 
+def join_active_parts(orm):
+    """Return them as one, without the first of each pair that is switched off."""
+    apart = {name.partition("+")[0] for name in SWITCHED_OFF}
+    return "+".join(part for part in list_parts(orm) if part not in apart)
+
+
 def run_oracle(orm, parts, options):
     module = "tests.integrations.generated_applications"
     done = subprocess.run(
@@ -58,9 +64,7 @@ def run_oracle(orm, parts, options):
 
 @pytest.mark.parametrize("orm", ORMS)
 def test_answers_are_right_and_no_load_is_needless(orm):
-    parts = list_active_parts(orm)
-
-    run_oracle(orm, [*parts, "+".join(parts)], "--seeds 0")
+    run_oracle(orm, [*list_active_parts(orm), join_active_parts(orm)], "--seeds 0")
 
 
 @pytest.mark.release
@@ -80,14 +84,12 @@ def test_each_part_passes_with_more_seeds(orm, part):
 def test_all_parts_pass_on_a_database_server(orm, database):
     if not find_program(SERVERS[database]):
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {database}")
-    parts = list_active_parts(orm)
+    parts = [*list_active_parts(orm), join_active_parts(orm)]
 
-    run_oracle(orm, [*parts, "+".join(parts)], f"--seeds 0-1 --database {database}")
+    run_oracle(orm, parts, f"--seeds 0-1 --database {database}")
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("orm", ORMS)
 def test_all_parts_pass_on_three_hosts_of_which_one_dies(orm):
-    parts = "+".join(list_active_parts(orm))
-
-    run_oracle(orm, [parts], "--seeds 0-3 --length 30 --hosts 3")
+    run_oracle(orm, [join_active_parts(orm)], "--seeds 0-3 --length 30 --hosts 3")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from inspect import isawaitable
 from urllib.parse import urlencode
@@ -62,21 +63,23 @@ class Application:
         return self._serve(function, caller, partial(self._call, function, number))
 
     def invalidate(self, function, way, caller, number):
-        memoized = self._callables[function]
-
         async def invalidate():
             if way == "set":
                 await self._set(function, number)
             elif way == "invalidate_all":
-                await resolve(memoized.invalidate_all())
+                await resolve(self._find_method(function, way)())
             else:
-                await resolve(getattr(memoized, way)(number))
+                await resolve(self._find_method(function, way)(number))
 
         if way in {"tags", "tag"}:
             source = self._caches[function.cache] if way == "tags" else meshcache
             source.invalidate_tags(make_tag(function, number))
         else:
             self._serve(function, caller, invalidate)
+
+    def _find_method(self, function, name):
+        prefix = "a" if function.is_async else ""
+        return getattr(self._callables[function], prefix + name)
 
     def _serve(self, function, caller, view):
         async def run():
@@ -96,7 +99,7 @@ class Application:
     async def _set(self, function, number):
         value = await self._compute(function, int(number), 1)
         self.events.append(("set", function.name, number, 1))
-        await resolve(self._callables[function].set(value, number))
+        await resolve(self._find_method(function, "set")(value, number))
 
     def _read_scope(self, scope):
         if scope != "tenant":
@@ -194,11 +197,10 @@ class Site:
     @staticmethod
     def _find_caller(app):
         async def serve(scope, receive, send):
-            headers = dict(scope.get("headers", ()))
-            if b"x-tenant" not in headers:
-                return await app(scope, receive, send)
-            caller = Caller(int(headers[b"x-tenant"]), headers[b"x-role"].decode())
-            with bind_variables(caller):
+            # The key of a page has most headers, but not this one.
+            agent = dict(scope.get("headers", ())).get(b"user-agent", b"").decode()
+            tenant, _, role = agent.partition("/")
+            with bind_variables(Caller(int(tenant), role)) if role else nullcontext():
                 return await app(scope, receive, send)
 
         return serve
@@ -216,12 +218,11 @@ class Site:
             self._application.events.append(("loaded", page.name, number, 1))
             return answer
 
+        show.__name__ = show.__qualname__ = page.name
         self._api.get(f"/{page.name}/{{number}}")(cached(ttl=TTL)(show))
 
     def read(self, page, caller, number):
         query = urlencode({scope: getattr(caller, scope) for scope in page.given})
-        headers = {"x-tenant": str(caller.tenant), "x-role": caller.role}
+        agent = "test" if "tenant" in page.given else f"{caller.tenant}/{caller.role}"
         url = f"/{page.name}/{number}?{query}"
-        return self.client.get(
-            url, headers={} if "tenant" in page.given else headers
-        ).json()
+        return self.client.get(url, headers={"user-agent": agent}).json()

@@ -129,7 +129,10 @@ class Ledger:
         self._transactions = {}
         # A load that does not use the cache may or may not teach it a scope.
         self._possible_scopes = {each: each.declared for each in plan.list_all()}
-        self._known_scopes = {each: each.declared for each in plan.list_all()}
+        # What a page has in its URL keeps callers apart, but is no scope of that page.
+        self._known_scopes = {
+            each: set() if each.is_page else each.declared for each in plan.list_all()
+        }
         self._read_tables, self._recorded_tables = set(), set()
         self._has_lost_host = False
         self._last_excuses = {}

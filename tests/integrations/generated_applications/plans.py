@@ -118,7 +118,9 @@ class Function:
         facts += [f"has the {scope}" for scope in self.given]
         facts += [f"queries {table}" for table in self.tables]
         facts += [f"calls {source.name}(n+{by})" for source, by in self.sources]
-        facts += [f"reads the {name} for n in {n}" for name, n in self.observed.items()]
+        for scope, numbers in self.observed.items():
+            condition = "" if numbers == tuple(NUMBERS) else f" for n in {numbers}"
+            facts.append(f"reads the {scope}{condition}")
         return f"{self.name}(n): {', '.join(facts)}"
 
 
@@ -211,9 +213,10 @@ class Plan:
             in_url = "language", "zone"  # A middleware finds the others.
         for source in self.list_all():
             name = f"page_{source.name}"
-            self.functions[name] = Function(
-                name, sources=[(source, 0)], given=in_url, is_page=True
-            )
+            page = Function(name, sources=[(source, 0)], given=in_url, is_page=True)
+            # Django's `override` reads the language and the zone that it replaces.
+            page.observed = dict.fromkeys(["language", "zone"], tuple(NUMBERS))
+            self.functions[name] = page
 
     def _draw_callers(self):
         """Return a caller, and for each scope another who differs only in that."""
