@@ -10,7 +10,6 @@ import pytest
 from click.testing import CliRunner
 
 from meshcache.cli import main
-from meshcache.engine.replication.abandoned import AbandonedBackups
 from meshcache.hashing import PARTITIONS
 from meshcache.runtime.metrics.replication import measure_unprotected
 from meshcache.store.partitions import State
@@ -116,12 +115,7 @@ def test_a_host_that_is_left_alone_reports_no_missing_backups(make_pair, until):
     until(lambda: measure() is None, 30)
 
 
-@pytest.mark.parametrize("unused", ["_withdraw", "_check_host"])
-def test_either_host_ends_the_backups_that_a_reload_turns_off(
-    make_node, tmp_path, until, monkeypatch, unused
-):
-    """A killed worker withdraws nothing, and a host of 0.11 checks nothing."""
-
+def test_a_host_drops_the_backups_that_a_reload_turns_off(make_node, tmp_path, until):
     def start(host, **settings):
         (tmp_path / host).mkdir(0o700, exist_ok=True)
         return make_node(runtime_dir=tmp_path / host, secret=secret, **settings)
@@ -129,7 +123,6 @@ def test_either_host_ends_the_backups_that_a_reload_turns_off(
     def has_backups():
         return State.BACKUP in map(shared.get_state, range(PARTITIONS))
 
-    monkeypatch.setattr(AbandonedBackups, unused, lambda *_: None)
     secret = uuid4().hex
     holder = start("holder")
     old, shared = start("owner", seeds=holder.me.address), holder._runtime.store.shared

@@ -168,7 +168,6 @@ def find_many(  # noqa: PLR0913, PLR0917 - as the compiled one
     return names, remote, rest, count
 
 
-@native.group_keys
 def group_keys(keys: Keys, indexes: list[int], routes: list[bytes]) -> KeysByHost:
     """Group the keys at *indexes* by the host that *routes* has for their partition."""
     by_host: KeysByHost = {}

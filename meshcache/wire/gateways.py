@@ -7,28 +7,11 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 from meshcache.wire.fields import MAX_ITEMS, U64, Blob, Bound, Key
 
 
-class ListKeys(NamedTuple):
-    """Requests a page of the keys that start with `prefix`. Answered by `Listed`."""
-
-    rid: U64
-    epoch: U64
-    prefix: Key
-    cursor: U64
-
-
-class ListStoredKeys(NamedTuple):
-    """As `ListKeys`, but also lists backups and handovers."""
-
-    rid: U64
-    epoch: U64
-    prefix: Key
-    cursor: U64
-
-
 class ListMatchingKeys(NamedTuple):
-    """As `ListKeys`, or with `any_state` as `ListStoredKeys`. Since revision 9.
+    """Requests a page of the keys that start with `prefix`. Answered by `Listed`.
 
-    If there are `globs`, the host may leave out the keys that match none of them.
+    With `any_state`, it includes backups and handovers. If there are `globs`, the host
+    may leave out the keys that match none of them.
     """
 
     rid: U64
@@ -40,7 +23,7 @@ class ListMatchingKeys(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """The reply to `ListKeys`: keys, and the next cursor, which is 0 at the end."""
+    """The keys of one page, and the next cursor, which is 0 at the end."""
 
     rid: U64
     cursor: U64
@@ -54,11 +37,9 @@ class Publish(NamedTuple):
     message: Blob
 
 
-Gateway: TypeAlias = ListKeys | ListStoredKeys | ListMatchingKeys | Listed | Publish
+Gateway: TypeAlias = ListMatchingKeys | Listed | Publish
 
 GATEWAYS: Final[dict[int, type[Gateway]]] = {
-    26: ListKeys,
-    60: ListStoredKeys,
     117: ListMatchingKeys,
     42: Listed,
     48: Publish,

@@ -1,21 +1,18 @@
-"""Batch requests to other hosts are identical in compiled code and in Python."""
+"""The replies of other hosts are decoded alike in compiled code and in Python."""
 
 from __future__ import annotations
 
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshcache.errors import SerializationError
-from meshcache.hashing import PARTITION_SHIFT, PARTITIONS
-from meshcache.operations.lookups import decode_plain_items, group_keys
+from meshcache.operations.lookups import decode_plain_items
 from meshcache.wire.requests import (
     HIT,
     MISS,
-    READ,
     U32_MAX,
     encode_reply,
-    encode_request,
     parse_reply,
 )
 
@@ -30,31 +27,6 @@ ITEMS = st.lists(
 @pytest.fixture(autouse=True)
 def built(compiled):
     """All here is about what is compiled."""
-
-
-def made(function, *given):
-    """Return what comes of a call, with the bits of floats, or the error."""
-    try:
-        return repr(function(*given))
-    except Exception as error:  # noqa: BLE001 - whatever it is, both raise it
-        return type(error), str(error)
-
-
-@given(
-    st.integers(-1, 256),
-    st.integers(-1, U32_MAX + 1),
-    st.integers(-1, 2**64),
-    st.lists(st.binary(max_size=300)),
-)
-@example(READ, 1, 2, [b"x"] * 65_535)
-@example(READ, 1, 2, [b"x"] * 65_536)
-@example(READ, 1, 2, ["text"])
-@example(READ, 1, None, [])
-def test_compiled_request_encoding_matches_python(kind, number, epoch, strings):
-    for each in (strings, tuple(strings)):
-        given = kind, number, epoch, each
-
-        assert made(encode_request.__wrapped__, *given) == made(encode_request, *given)
 
 
 def parsed(function, frame):
@@ -87,10 +59,6 @@ def decode(stored):
     return stored.decode()
 
 
-def keys_of(partitions):
-    return [(b"key", partition << PARTITION_SHIFT) for partition in partitions]
-
-
 STORED = st.sampled_from([b"", b"a", b"bc", b"bad", b"\xc1envelope"])
 
 
@@ -116,25 +84,6 @@ def test_compiled_item_decoding_matches_python(came, data):
     assert [*expected] == [*found]
 
 
-ROUTES = [b"one", b"two", b"three", b"four"] * (PARTITIONS // 4)
-PARTITION = st.integers(0, 9) | st.integers(0, PARTITIONS - 1)
-
-
-@given(st.lists(PARTITION, min_size=1, max_size=50), st.data())
-def test_compiled_grouping_by_host_matches_python(partitions, data):
-    index = st.integers(0, len(partitions) - 1)
-    indexes = data.draw(st.lists(index, unique=True))
-    given = keys_of(partitions), indexes, ROUTES
-
-    assert group_keys(*given) == group_keys.__wrapped__(*given)
-
-
-@pytest.mark.parametrize("indexes", [[1], [-2], ["0"]])
-def test_grouping_rejects_invalid_indexes(indexes):
-    with pytest.raises((IndexError, TypeError)):
-        group_keys(keys_of([3]), indexes, ROUTES)
-
-
 def test_keyboard_interrupt_propagates_from_item_decoding():
     def interrupted(stored):
         raise KeyboardInterrupt
@@ -145,16 +94,14 @@ def test_keyboard_interrupt_propagates_from_item_decoding():
 
 
 @pytest.mark.slow
-def test_request_and_reply_functions_do_not_leak(check_leaks):
+def test_reply_functions_do_not_leak(check_leaks):
     numbers = [*range(50)]
     items = [(HIT, b"%d" % number, 3, number % 6, 4.5) for number in numbers]
-    frame, keys = encode_reply(1, 2, items), keys_of(numbers)
+    frame = encode_reply(1, 2, items)
 
     def work():
         _, _, found = parse_reply(frame)
         decode_plain_items({}, numbers, numbers, found, decode)
-        group_keys(keys, numbers, ROUTES)
-        encode_request(READ, 1, 2, [b"key"] * 99)
         parse_reply(frame[:-1])
         return [*found]
 

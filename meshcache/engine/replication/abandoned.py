@@ -2,7 +2,7 @@
 
 That is so once a deploy has turned backups off. They would miss its later deletes, and
 bring old values back if it died. The hosts that have them notice, even if its last
-such node was killed. Release 0.11 does not, so a node that leaves also tells them.
+such node was killed.
 
 A mistake costs a new snapshot, which the owner sends as soon as it hears of the loss.
 """
@@ -10,34 +10,25 @@ A mistake costs a new snapshot, which the owner sends as soon as it hears of the
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 from typing import Final, final
 
 from meshcache.engine.cluster.calls import Loss
 from meshcache.engine.cluster.cluster import Cluster
-from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.router import MEETING_SECONDS
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Task, Until
 from meshcache.membership.stances import Stance, read_stance
-from meshcache.model import Member, announces_serving, host_id_of
+from meshcache.model import Member, host_id_of
 from meshcache.sets import members
 from meshcache.store.access import LockUnavailable
-from meshcache.store.partitions import pack
-from meshcache.wire.replication import AssignBackups
 
 RETRY_DELAY: Final = 0.25
 
 
 @final
 class AbandonedBackups:
-    """Both sides of ending a host's backups. Confined to the I/O thread.
-
-    Attributes:
-        unanswered: how many hosts have yet to confirm that this node has withdrawn its
-            backups. Its sockets drop what they have not sent when they close.
-    """
+    """Watches the hosts whose backups this one has. Confined to the I/O thread."""
 
     def __init__(
         self, context: Context, manager: PartitionManager, cluster: Cluster
@@ -48,9 +39,7 @@ class AbandonedBackups:
         self._peers = cluster.peers
         self._calls = cluster.calls
         self._watched: set[int] = set()
-        self.unanswered = 0
         cluster.member_changed.connect(self._check_host)
-        cluster.member_gone.connect(self._withdraw)
 
     def _check_host(self, member: Member) -> None:
         is_left = member.state or read_stance(member) is Stance.NO_BACKUPS
@@ -86,29 +75,3 @@ class AbandonedBackups:
         if {read_stance(node.member) for node in nodes} != {Stance.NO_BACKUPS}:
             return []
         return members(self._manager.ownership.find_backups_of([store]))
-
-    def _withdraw(self, gone: Member) -> None:
-        """End this host's backups if this node leaves it to a newer one without any."""
-        context, me = self._context, self._context.me
-        if gone.node_id != me.node_id or not context.replicas:
-            return
-        siblings = (peer.member for peer in self._peers.list_on_host(me.host_id))
-        workers = (m for m in siblings if m.weight and announces_serving(m.node_id))
-        newest = max(workers, key=lambda member: member.epoch, default=me)
-        if newest is me or read_stance(newest) is not Stance.NO_BACKUPS:
-            return
-        request = partial(
-            AssignBackups,
-            store=me.store,
-            partitions=pack([]),
-            fresh=pack([]),
-            sent_at=max(int(context.now * 1e6), 1),
-        )
-        for store in sorted({store for store, _ in self._store.backups.list_backups()}):
-            if peer := self._peers.choose(host_id_of(store)):
-                context.run(self._tell(peer, request))
-
-    def _tell(self, peer: Peer, request: partial[AssignBackups]) -> Task[None]:
-        self.unanswered += 1
-        yield from self._calls.ask(peer, request, avoided_too=True, may_be_slow=True)
-        self.unanswered -= 1

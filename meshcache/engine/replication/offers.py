@@ -20,23 +20,11 @@ from meshcache.engine.replication.merging import (
     has_reunited,
 )
 from meshcache.engine.tasks import Task
-from meshcache.model import Member
 from meshcache.store.partitions import pack
 from meshcache.wire.handover import PartitionsOffered, SideOffered
 
 OFFER_INTERVAL: Final = 0.1
 """Seconds between offers after a split, while an owner may serve stale entries."""
-
-_SIDE_REVISION: Final = 9
-
-
-def adapt_offer(
-    offer: PartitionsOffered | SideOffered, receiver: Member
-) -> PartitionsOffered | SideOffered:
-    """Return *offer* in a form that the release of *receiver* can read."""
-    if receiver.revision < _SIDE_REVISION:
-        return PartitionsOffered(offer.sender)
-    return offer
 
 
 @final
@@ -93,7 +81,7 @@ class Offers:
         self._unread.add(peer.member.host_id)
         yield from self._calls.ping(
             peer,
-            preceded_by=adapt_offer(offer, peer.member),
+            preceded_by=offer,
             avoided_too=True,
             may_be_slow=True,
             queue=Queue.BACKGROUND,

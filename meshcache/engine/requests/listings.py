@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import Closed, FindKeys, Listing, Ticket
@@ -11,11 +9,9 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Task
 from meshcache.store.access import LockUnavailable
 from meshcache.store.listing import list_keys
-from meshcache.wire.gateways import ListMatchingKeys, ListStoredKeys
-from meshcache.wire.messages import Data, Listed, ListKeys, Reason, Refused
+from meshcache.wire.gateways import ListMatchingKeys
+from meshcache.wire.messages import Data, Listed, Reason, Refused
 from meshcache.wire.outgoing import Route
-
-_MATCHING_REVISION: Final = 9
 
 
 def request_listing(
@@ -25,10 +21,9 @@ def request_listing(
     peer = cluster.peers.find_usable(op.host_id)
 
     def build(rid: int, epoch: int) -> Data:
-        fields = rid, epoch, op.prefix, op.cursor
-        if peer and peer.member.revision >= _MATCHING_REVISION:
-            return ListMatchingKeys(*fields, op.globs, op.any_state)
-        return ListStoredKeys(*fields) if op.any_state else ListKeys(*fields)
+        return ListMatchingKeys(
+            rid, epoch, op.prefix, op.cursor, op.globs, op.any_state
+        )
 
     answer = peer and (yield from cluster.calls.ask(peer, build))
     if isinstance(answer, Listed):
@@ -42,20 +37,17 @@ def serve_listing(
     manager: PartitionManager,
     cluster: Cluster,
     route: Route,
-    message: ListKeys | ListStoredKeys | ListMatchingKeys,
+    message: ListMatchingKeys,
 ) -> Task[None]:
     """Reply with a page of this host's keys."""
-    globs, any_state = tuple[bytes, ...](), isinstance(message, ListStoredKeys)
-    if isinstance(message, ListMatchingKeys):
-        globs, any_state = message.globs, message.any_state
     try:
         cursor, keys = yield from list_keys(
             manager.store,
             message.prefix,
             message.cursor,
             context.now,
-            globs=globs,
-            any_state=any_state,
+            globs=message.globs,
+            any_state=message.any_state,
             unfed=manager.ownership.find_unfed_backups(cluster.swim.members()),
         )
     except LockUnavailable:

@@ -17,7 +17,7 @@ from meshcache.engine.requests.loads import LoadServer
 from meshcache.engine.requests.reports import ReportCollector
 from meshcache.engine.requests.waiting import Fetch, WaitingRequests
 from meshcache.engine.tasks import Task
-from meshcache.wire.gateways import ListKeys, ListMatchingKeys, ListStoredKeys
+from meshcache.wire.gateways import ListMatchingKeys
 from meshcache.wire.handover import FetchKeys, KeysFetched
 from meshcache.wire.messages import Cancel, LeaseRelease, LeaseSet
 from meshcache.wire.outgoing import Route
@@ -67,8 +67,9 @@ class RequestServer:
         cluster.hosts.checking.connect(loads.release_after_pause)
 
         dispatch.on_request(FetchKeys, self._fetch_keys)
-        for kind in (ListKeys, ListStoredKeys, ListMatchingKeys):
-            dispatch.on_request(kind, partial(serve_listing, context, manager, cluster))
+        dispatch.on_request(
+            ListMatchingKeys, partial(serve_listing, context, manager, cluster)
+        )
         dispatch.on_request(GetReport, reports.serve)
         dispatch.on_message(Cancel, lambda route, m: loads.cancel(route, m.rid))
         dispatch.on_message(LeaseSet, lambda _, m: loads.leases.receive(m))

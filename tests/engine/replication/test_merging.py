@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache import model
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication import merging, replication
 from meshcache.engine.replication.backfills import Backfills
 from meshcache.engine.replication.source import Departures
 from meshcache.hashing import PARTITIONS
-from meshcache.model import REVISION
 from meshcache.store.partitions import State
 from meshcache.store.recovery.lineage import Lineage
 from meshcache.store.stream import StreamReader
-from meshcache.wire.handover import SideOffered
 from meshcache.wire.recovery import PartitionsReleased
 from meshcache.wire.replication import AssignBackups
 from tests.engine.calls import settle
@@ -203,13 +200,10 @@ def test_a_host_that_returns_and_dies_in_the_merge_takes_no_key_with_it(
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
-@pytest.mark.parametrize(
-    ("have_met", "revision"), [(True, 8), (True, REVISION), (False, REVISION)]
-)
+@pytest.mark.parametrize("have_met", [True, False])
 def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(
-    world, monkeypatch, replicas, have_met, revision
+    world, replicas, have_met
 ):
-    monkeypatch.setattr(model, "REVISION", revision)
     mesh = world(replicas=replicas)
     simulator, missed, held_for = mesh.simulator, [], 0
     if have_met:
@@ -231,7 +225,6 @@ def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(
     for host in range(2):
         mesh.do(host, log_in)
     releases = Hold(mesh, PartitionsReleased)
-    unreadable = Hold(mesh, *[SideOffered] * (revision < REVISION))
     simulator.heal()
     mesh.find_each_other()
     for step in range(400):
@@ -243,7 +236,6 @@ def test_no_key_of_a_side_misses_while_its_release_is_on_the_way(
     simulator.advance(1)
 
     assert releases.is_released
-    assert [] == unreadable.messages
     assert [False] * 800 == missed
 
 

@@ -6,7 +6,6 @@ from asyncio import CancelledError
 
 import pytest
 
-from meshcache import model
 from meshcache.engine.cluster.stability import STABLE_DELAY
 from meshcache.engine.requests.immediate import RequestHandler
 from meshcache.errors import SerializationError
@@ -103,18 +102,6 @@ def test_the_rest_of_a_short_reply_is_sent_again(world, monkeypatch):
     call(mesh, 0, "aget_or_load_many", keys, load)
 
     assert mesh.requests[FILL] >= 6
-    assert load(keys) == call(mesh, 1, "aget_many", keys)
-
-
-def test_a_host_of_the_previous_revision_gets_one_value_at_a_time(world, monkeypatch):
-    monkeypatch.setattr(model, "REVISION", 8)
-    mesh, keys = start_hosts(world), range(30)
-    waits = record_waits(mesh, monkeypatch)
-
-    call(mesh, 0, "aget_or_load_many", keys, load)
-
-    fills = [part for parts in waits for part in parts if part.kind == FILL]
-    assert {3} == {len(part.strings) for part in fills}
     assert load(keys) == call(mesh, 1, "aget_many", keys)
 
 
