@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshcache.engine.cluster.replicas import LAPSE_MS, NO_BACKUPS
+from meshcache.engine.cluster.replicas import NO_BACKUPS
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.store.shared import Role
@@ -15,10 +15,11 @@ from tests.engine.calls import call, settle
 pytestmark = pytest.mark.slow
 
 VALUES = {f"key{number}": number for number in range(60)}
+LONG_SECONDS = 120.0
 
 
-def add(mesh, host, replicas=None):
-    mesh.config = replace(mesh.config, replicas=replicas)
+def add(mesh, host, replicas=None, *, observer=False):
+    mesh.config = replace(mesh.config, replicas=replicas, observer=observer)
     mesh.runtime(seat := mesh.add_worker(host))
     return seat
 
@@ -67,7 +68,7 @@ def test_a_new_cluster_survives_the_death_of_a_host(world):
 
 def test_a_lone_host_does_nothing_for_backups_until_another_joins(world):
     mesh = start(world, None)
-    mesh.simulator.advance(2 * LAPSE_MS / 1000)
+    mesh.simulator.advance(LONG_SECONDS)
     reload(mesh, "host-0")
     shared = mesh.places["host-0"].store.shared
     assert not shared.is_logging
@@ -158,7 +159,7 @@ def test_a_restart_of_all_hosts_keeps_their_choice(world, replicas):
     mesh = start(world, replicas, replicas)
     mesh.stop_host("host-0")
     mesh.stop_host("host-1")
-    mesh.simulator.advance(2 * LAPSE_MS / 1000)
+    mesh.simulator.advance(LONG_SECONDS)
 
     add(mesh, "host-0")
     add(mesh, "host-1")
@@ -167,11 +168,53 @@ def test_a_restart_of_all_hosts_keeps_their_choice(world, replicas):
     assert count_backups(mesh) == replicas * PARTITIONS
 
 
-def test_a_host_that_has_long_run_without_backups_does_not_resume_them(world):
+@pytest.mark.parametrize("kill", [False, True])
+@pytest.mark.parametrize("replicas", [None, 0])
+def test_observers_that_outlast_a_long_stop_leave_the_backups_on(world, replicas, kill):
+    mesh = start(world, None, None)
+    workers = list(mesh.simulator.running())
+    for worker in workers:
+        add(mesh, worker.host, replicas, observer=True)
+    mesh.simulator.advance(5.0)
+    for worker in workers:
+        if kill:
+            mesh.simulator.crash(worker.index)
+        else:
+            mesh.stop_worker(worker)
+    mesh.simulator.advance(LONG_SECONDS)
+
+    add(mesh, "host-0")
+    add(mesh, "host-1")
+    settle(mesh)
+
+    assert (count_backups(mesh), count_warnings(mesh)) == (PARTITIONS, 0)
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_an_observer_of_a_lone_host_does_not_choose_for_it(world, has_worker):
+    mesh = start(world, None)
+    (worker,) = mesh.simulator.running()
+    add(mesh, "host-0", observer=True)
+    mesh.simulator.advance(5.0)
+    if has_worker:
+        mesh.simulator.pause(worker.index, 0.3)  # The observer meets the host first.
+    else:
+        mesh.stop_worker(worker)
+        mesh.simulator.advance(10.0)
+
+    add(mesh, "host-1")
+    mesh.simulator.advance(10.0)
+    add(mesh, "host-0")
+    settle(mesh)
+
+    assert (count_backups(mesh), count_warnings(mesh)) == (PARTITIONS, 0)
+
+
+def test_a_host_whose_workers_have_switched_backups_off_does_not_resume_them(world):
     mesh = start(world, None, None)
     for host in "host-0", "host-1":
         reload(mesh, host, 0)
-    mesh.simulator.advance(LAPSE_MS / 1000)
+    mesh.simulator.advance(30.0)
 
     for host in "host-0", "host-1":
         reload(mesh, host)
