@@ -39,7 +39,7 @@ def test_the_advertised_address_has_the_first_turn_even_on_an_older_link(known):
     assert 100 + TURN == turns[0][1]
 
 
-def test_the_first_handshake_decides_for_all_ports_of_a_host(known):
+def test_the_first_answer_decides_for_all_ports_of_a_host(known):
     known.learn(make_member("2001:db8::7"), 0.0)
 
     known.confirm(FIRST, SECOND), known.confirm(FIRST, FIRST)
