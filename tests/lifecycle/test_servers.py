@@ -22,8 +22,9 @@ from meshcache.lifecycle.shutdown import TOLD, Expect, Notice
 
 # Freeing a `threading.local` takes the lock that `sys._current_frames` holds.
 COLLECT_AT_EACH_ALLOCATION = """
-import faulthandler, gc, threading
+import faulthandler, gc, threading, unittest
 from meshcache.lifecycle.servers.workers import is_serving
+from meshcache.lifecycle.testruns import notice_run
 
 faulthandler.dump_traceback_later(20, exit=True)
 for allocations in range(1, 60):
@@ -33,14 +34,17 @@ for allocations in range(1, 60):
     garbage.append(garbage)
     del garbage
     gc.set_threshold(allocations)
-    assert not is_serving()
+    assert not {check}
 """
 
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_garbage_collection_during_the_check_does_not_freeze_the_process():
-    assert 0 == subprocess.call([sys.executable, "-c", COLLECT_AT_EACH_ALLOCATION])
+@pytest.mark.parametrize("check", ["is_serving()", "notice_run(print)"])
+def test_a_garbage_collection_during_a_check_does_not_freeze_the_process(check):
+    program = COLLECT_AT_EACH_ALLOCATION.format(check=check)
+
+    assert 0 == subprocess.call([sys.executable, "-c", program])
 
 
 NO_DESCRIPTORS = """

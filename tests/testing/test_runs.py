@@ -211,3 +211,30 @@ def test_a_program_keeps_its_settings_when_it_runs_tests(run, node, tests):
     )
 
     assert {"a": 1} == node.cache("notes").get_many(["a", "note"])
+
+
+PROGRAM_WITH_TESTS = """
+import os, meshcache, pytest, shop
+shop.notes.set("note", "mine")
+node, me, environ = meshcache.node(), meshcache.node().me, dict(os.environ)
+arguments = ["-p", "meshcache.testing.plugin", "-k", "test_1 or test_2"]
+assert pytest.main(arguments) == 0
+assert node is meshcache.node() and node.state.name == "RUNNING"
+assert (me.node_id == node.me.node_id) == (not node.config.redis)
+assert environ.items() - os.environ.items() == set()
+assert not any("MESHCACHE" in name for name in os.environ.keys() - environ.keys())
+assert (shop.notes.get("note"), shop.rate()) == ("mine", "real")
+"""
+
+
+@pytest.mark.parametrize("gateway", [None, "127.0.0.1:0"])
+def test_a_programs_node_outlasts_its_call_of_pytest(run, gateway):
+    settings = {"cluster": "program", "linger": 60, "redis": gateway}
+
+    run("-c", PROGRAM_WITH_TESTS, SETTINGS_IN_CODE=repr(settings), MESHCACHE_LINGER="")
+
+
+def test_the_plugin_needs_no_stash_which_pytest_6_lacks(run):
+    arguments = ["-p", "meshcache.testing.plugin", "-k", "test_1 or test_2"]
+
+    run("-c", f"import pytest; del pytest.StashKey; exit(pytest.main({arguments}))")
