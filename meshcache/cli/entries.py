@@ -56,8 +56,9 @@ from meshcache.hashing import (
     split_region,
     strip_variant,
 )
-from meshcache.host.lingering import find_lingering
-from meshcache.host.stores import remove_idle_stores
+from meshcache.host.discards import CLEANED
+from meshcache.host.idle import list_idle_stores
+from meshcache.host.stores import remove_idle_stores, remove_superseded_store
 from meshcache.lifecycle.stores import store_path
 from meshcache.memoized.scopes import split_scope
 from meshcache.model import UNSET
@@ -635,19 +636,34 @@ def _release_lock(node: Node, cache: str, name: object) -> None:
 
 
 @click.command("clean")
-def clean_stores() -> None:
+@click.argument("clusters", nargs=-1)
+@click.option("--all", "removes_all", is_flag=True, help="Remove all idle stores.")
+def clean_stores(clusters: tuple[str, ...], *, removes_all: bool) -> None:
     """Remove this user's abandoned stores from shared memory.
 
-    Stores that are in use or lingering are kept. To empty one, use `clear --all`.
+    An idle store that still lingers is only listed, unless you name its cluster. A
+    store that is in use is always kept. To empty one, use `clear --all`.
     """
     path = store_path(Config.load(os.environ))
+    idle = list_idle_stores(path.parent)
+    if unknown := sorted({*clusters} - {store.cluster for store in idle}):
+        raise click.ClickException(
+            f"cluster {unknown[0]!r} has no idle store; `meshcache clean` lists those"
+        )
     removed = remove_idle_stores(path.parent)
+    for store in idle:
+        is_wanted = removes_all or store.cluster in clusters
+        if is_wanted and remove_superseded_store(store.folder, CLEANED):
+            removed.append(store.folder)
     for each in removed:
         click.echo(escape(f"removed {each}"))
-    if store := find_lingering(path):
+    kept = [store for store in idle if store.folder not in removed]
+    for store in kept:
+        click.echo(escape(f"kept the idle store of {store}, which lingers"))
+    if kept:
         click.echo(
-            f"kept this cluster's store, which lingers for {store.seconds_left} "
-            "s; `meshcache clear --all` empties it"
+            "`meshcache clean CLUSTER` removes such a store, and `meshcache clear "
+            "--all` empties this cluster's"
         )
     elif not removed:
         click.echo("no abandoned stores were found")

@@ -36,6 +36,7 @@ OTHER_KEY: Final = (
     "the entries, rotate a secret with accepted_secrets. If these are two "
     "applications, give each its own cluster name"
 )
+CLEANED: Final = "`meshcache clean` has removed it"
 DAMAGED: Final = "its files are damaged or incomplete"
 
 NOTE_LIFETIME: Final = 30 * 86_400

@@ -9,6 +9,7 @@ from typing import Final
 
 from meshcache.clock import monotonic
 from meshcache.config.units import show_size
+from meshcache.host.idle import describe_idle_stores
 from meshcache.host.room import describe_limit, is_reduced, make_ring_reserver
 from meshcache.host.stores import StoreHandle
 from meshcache.logs import Logger
@@ -50,7 +51,7 @@ def manage_memory(handle: StoreHandle) -> None:
         if limit is None:
             warn_if_too_small(store, monotonic())
         else:
-            _warn_of_limit(store, monotonic(), limit)
+            _warn_of_limit(handle, monotonic(), limit)
         warn_if_displaced(store, monotonic(), limit)
         warn_if_reserved_evicted(store, monotonic(), limit)
 
@@ -66,15 +67,17 @@ def _describe_max_bytes(store: Store) -> str:
     return f"max_bytes (now {show_size(store.shared.max_bytes)})"
 
 
-def _warn_of_limit(store: Store, now: float, limit: str) -> None:
+def _warn_of_limit(handle: StoreHandle, now: float, limit: str) -> None:
+    store = handle.store
     words, second = store.shared.words, int(max(now, 0))
     if second >= words[SharedHeader.LIMIT_QUIET_UNTIL]:
         words[SharedHeader.LIMIT_QUIET_UNTIL] = second + WARNING_INTERVAL
         _log.warning(
             "This host's store cannot grow to max_bytes (%s), so it evicts earlier. "
-            "Raise %s, or lower max_bytes. This is logged at most once a day.",
+            "Raise %s, or lower max_bytes.%s This is logged at most once a day.",
             show_size(max(store.wanted_bytes, store.shared.max_bytes)),
             limit,
+            describe_idle_stores(handle.path) if handle.path else "",
         )
 
 

@@ -63,16 +63,19 @@ def find_other_users_store(config: Config, kind: ProcessKind) -> Path | None:
 
     With seeds, the job joins the cluster instead. The application itself runs as root
     if this process is a server's worker, if root's store is in use, or if either
-    outranks the other user's store.
+    outranks the other user's store. Of two stores with the same rank, the other user's
+    counts only while it is in use, because that user may merely have tried the script.
     """
     if config.seeds or not config.directory or not config.host_lane:
         return None
     path = store_path(config)
     own = path.with_name(f"{path.name}.{LAYOUT}")
     now = read_wall_time()
-    ours = max(rank_process(kind, is_in_server=False), read_kept_rank(own, now))
+    kept = read_kept_rank(own, now)
+    ours = max(rank_process(kind, is_in_server=False), kept)
     for user in sorted(path.parents[1].glob("meshcache-[1-9]*")):
-        if read_kept_rank(user / own.name, now) >= ours:
+        theirs = read_kept_rank(user / own.name, now)
+        if theirs >= ours and (theirs > kept or not is_unused(user / own.name)):
             is_server = watcher.has_served or is_worker() or is_loading_worker()
             is_in_use = own.exists() and not is_unused(own)
             return None if is_server or is_in_use else user / own.name

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
 import meshcache
 from meshcache.config.inheritance import export_settings, inherit_settings
+from meshcache.host.files import open_locks
+from meshcache.host.locks import PROCESSES_AT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -60,6 +64,42 @@ def test_a_child_process_uses_the_settings_that_its_parent_gave_in_code(run):
     assert ["False", "False", "shop", "default"] == run(POOL).stdout.split()
 
 
+SECRETS = {
+    "secret": "the secret from the vault",
+    "accepted_secrets": ("the secret of last year",),
+    "gateway_password": "the password of the gateway",
+}
+
+
+def test_secrets_reach_a_child_but_neither_its_environment_nor_a_file(tmp_path):
+    given, environ = SECRETS | {"runtime_dir": str(tmp_path)}, {}
+
+    export_settings(environ, given, meshcache.Config(**given))
+
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert [0o600] == [path.stat().st_mode & 0o777 for path in files]
+    for text in b"the secret", b"the password", b"the secret".hex().encode():
+        assert text not in repr(environ).encode() + files[0].read_bytes()
+    assert meshcache.Config(**given) == meshcache.Config(**inherit_settings(environ))
+
+
+@pytest.mark.parametrize("key", [None, bytes(32)], ids=["removed", "replaced"])
+def test_a_child_that_cannot_read_the_secret_stays_out(run, tmp_path, key):
+    given, environ = SECRETS | {"runtime_dir": str(tmp_path)}, {}
+    export_settings(environ, given, meshcache.Config(**given))
+    (path,) = tmp_path.rglob("*.key")
+    path.unlink()
+    if key:
+        path.write_bytes(key)
+    child = f"import meshcache\n{TRY_ALL}"
+
+    loads, error, is_ready = run(child, **environ).stdout.splitlines()
+
+    assert ("1 2", "False") == (loads, is_ready)
+    assert "MESHCACHE_SECRET" in error
+    assert "1 1\nTrue\n" == run(child, MESHCACHE_SECRET="s" * 32, **environ).stdout
+
+
 def test_a_variable_that_a_child_was_given_overrides_what_it_inherits():
     given, environ = {"cluster": "shop", "linger": "5s"}, {"MESHCACHE_LINGER": "9"}
     export_settings(environ, given, meshcache.Config(**given))
@@ -82,7 +122,7 @@ prices = meshcache.Cache("prices")
 print(prices.get_or_load("tea", lambda: 1), prices.get_or_load("tea", lambda: 2))
 try:
     prices.delete("tea")
-except meshcache.NodeClosed as error:
+except meshcache.PeerUnavailable as error:
     print(error)
 print(meshcache.node().ready)
 """
@@ -127,6 +167,25 @@ def test_another_users_script_keeps_no_job_out_of_roots_stopped_site(run, tmp_pa
     )
 
     assert "0 0\nTrue\n" == run(f"import meshcache\n{TRY_ALL}", **variables).stdout
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root sees other users' stores")
+@pytest.mark.parametrize("is_running", [False, True])
+def test_another_users_script_keeps_roots_out_only_while_it_runs(
+    run, tmp_path, is_running
+):
+    variables = {"MESHCACHE_CLUSTER": "shop", "MESHCACHE_LINGER": "600"}
+    ours, theirs = tmp_path / "meshcache-0", tmp_path / "meshcache-1000"
+    run("import meshcache; meshcache.Cache('prices').set('tea', 0)", **variables)
+    shutil.copytree(ours, theirs)
+    (store,) = (path.parent for path in theirs.rglob("locks"))
+
+    with closing(open_locks(store)) as locks:
+        if is_running:
+            assert locks.try_lock(PROCESSES_AT)
+        loads, *_ = run(f"import meshcache\n{TRY_ALL}", **variables).stdout.splitlines()
+
+    assert ("1 2" if is_running else "0 0") == loads
 
 
 @pytest.mark.parametrize("timeout", [0, 0.2])

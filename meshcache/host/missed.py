@@ -1,0 +1,120 @@
+"""Keep a lingering store from serving what a disabled process has invalidated.
+
+With `MESHCACHE_DISABLE`, a process opens no store. So each of its writes leaves a
+*mark* in the store's folder: the time, in a slot of a sparse file that a hash of the
+cache's name chooses. The next process that finds the store unused removes the earlier
+entries of those caches. It also removes those with tags, which may be built on them.
+
+Sessions have a mark of their own, because Django keeps them in one cache with pages.
+Two names that share a slot cost hits, and never give an old value.
+"""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Iterable
+from contextlib import suppress
+from mmap import mmap
+from pathlib import Path
+from typing import Final, cast
+
+from xxhash import xxh3_64_intdigest
+
+from meshcache.clock import monotonic, time_ns, version_at
+from meshcache.codec.envelope import tags_of
+from meshcache.config.runtime_dir import is_secure
+from meshcache.hashing import PARTITIONS, key_hash, list_caches
+from meshcache.logs import Logger
+from meshcache.store.accounts import is_session
+from meshcache.store.entries import Entries
+from meshcache.store.layout import LAYOUT, RELEASED_LAYOUTS
+from meshcache.store.partitions import pack
+from meshcache.store.store import Store
+
+MARKS_FILE: Final = "missed"
+TAGS_MARK: Final = b"tags"
+
+_SLOTS: Final = 65_536
+_SLOT_BYTES: Final = 8
+_MARGIN_NS: Final = 60 * 10**9
+"""A mark also covers somewhat later versions, since those can be ahead of the clock."""
+_STEP_BYTES: Final = 1 << 20
+
+_log = Logger("meshcache.store", defer=True)
+
+
+def mark_key(key: bytes) -> bytes:
+    """Return the mark for a write of a full key."""
+    kind = b"session " if is_session(key) else b"key "
+    return kind + list_caches(key)[0]
+
+
+def mark_cache(name: str) -> bytes:
+    """Return the mark for all entries of a cache, or of a memoized function."""
+    return b"cache " + name.encode(errors="surrogatepass")
+
+
+def _find_slot(mark: bytes) -> int:
+    return xxh3_64_intdigest(mark) % _SLOTS
+
+
+def write_marks(path: Path, marks: Iterable[bytes]) -> None:
+    """Mark the store at *path*, which lacks the layout number, if there is one.
+
+    Raises:
+        OSError: the store exists, and cannot be marked.
+    """
+    slots = set(map(_find_slot, marks))
+    version = array("Q", [version_at(time_ns() + _MARGIN_NS)])
+    for layout in (LAYOUT, *RELEASED_LAYOUTS):
+        folder = path.with_name(f"{path.name}.{layout}")
+        if not is_secure(folder):
+            continue
+        with suppress(FileNotFoundError):  # The store has just been removed.
+            fd = os.open(folder / MARKS_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                for slot in slots:
+                    os.pwrite(fd, version, _SLOT_BYTES * slot)
+            finally:
+                os.close(fd)
+
+
+def apply_marks(store: Store, folder: Path) -> None:
+    """Remove the marked entries from a store that no other process uses."""
+    try:
+        data = (folder / MARKS_FILE).read_bytes()
+    except FileNotFoundError:
+        return
+    size = _SLOT_BYTES * _SLOTS
+    versions = array("Q", data[:size].ljust(size, b"\0"))
+    if removed := _remove_marked(store, versions):
+        _log.warning(
+            "Removed %d entries of the store %s, because a process with "
+            "MESHCACHE_DISABLE has written to their caches or invalidated tags.",
+            removed,
+            folder,
+        )
+    (folder / MARKS_FILE).unlink()
+
+
+def _remove_marked(store: Store, versions: array[int]) -> int:
+    memories = (cast("mmap", header.obj) for header in store.headers)
+    segments = [Entries(store.shared, memory) for memory in memories]
+    partitions, latest = pack(range(PARTITIONS)), max(versions)
+    cursor = removed = 0
+    while True:
+        cursor, entries = store.walk(cursor, partitions, monotonic(), _STEP_BYTES)
+        for key, value, version, _ in entries:
+            marked = latest if tags_of(value) else _find_latest(key, versions)
+            if version <= marked:
+                hashed = key_hash(key)
+                segments[hashed >> store.shift].remove(key, hashed)
+                removed += 1
+        if not cursor:
+            return removed
+
+
+def _find_latest(key: bytes, versions: array[int]) -> int:
+    marks = mark_key(key), *(b"cache " + name for name in list_caches(key))
+    return max(versions[_find_slot(mark)] for mark in marks)
