@@ -13,6 +13,7 @@ from meshcache.codec.families import ADDED_TAGS, find_family
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
 from meshcache.hashing import key_hash, split_region, strip_variant
+from meshcache.memoized.aliases.equality import make_common
 from meshcache.memoized.scopes import split_scope
 from meshcache.nodes import Node
 from meshcache.operations.listing import scan_keys
@@ -117,8 +118,8 @@ def name_tags(node: Node, tags: Iterable[int]) -> tuple[list[str], list[str]]:
         if family.any_call in unknown:
             explained.add(family.any_call)
             calls.add(f"{key.cache} with any arguments")
-        elif (tag := family.make_tag(call)) in unknown:
-            explained.add(tag)
+        elif tags := unknown & {*map(family.make_tag, (call, make_common(call)))}:
+            explained |= tags
             calls.add(f"{key.cache} {format_key(call)}")
     rest = sorted(f"#{hashed:016x}" for hashed in unknown - explained)
     return [*sorted(names), *rest], sorted(calls)

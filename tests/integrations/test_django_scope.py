@@ -1,47 +1,25 @@
-"""Django's default scope works with any `KEY_FUNCTION`."""
+"""Django's tenants, languages and time zones keep callers apart, and no more."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-SITE = """
-from django.conf import settings
-
-def make_key(key, prefix, version):
-    return f"{find_tenant(host)}:{key}"
-
-settings.configure(CACHES={"default": {"KEY_FUNCTION": make_key}})
-
-import meshcache
-from meshcache.testing import isolated
-
-loads = []
-
-@meshcache.memoize
-def find_tenant(host):
-    loads.append(host)
-    return host.upper()
-
-@meshcache.memoize
-def greet():
-    return host
-
-with isolated():
-    for host in "abab":
-        assert host == greet()
-assert ["a", "b"] == loads, loads
-"""
+SITES = Path(__file__).with_name("django_scopes.py")
 
 
 @pytest.mark.slow
-def test_a_key_function_may_call_a_memoized_function(tmp_path):
+@pytest.mark.parametrize("name", re.findall(r"def (\w+)\(folder\)", SITES.read_text()))
+def test_site(name):
     pytest.importorskip("django")
-    (script := tmp_path / "shop.py").write_text(SITE)
 
-    command = [sys.executable, script]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "tests.integrations.django_scopes", name]
+    done = subprocess.run(
+        command, cwd=SITES.parents[2], capture_output=True, text=True, check=False
+    )
 
     assert 0 == done.returncode, done.stderr

@@ -19,10 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
 # The parts that the cache does not pass yet. To switch one on, delete its line.
 SWITCHED_OFF = {
-    "scopes",
-    "languages",
-    "zones",
-    "async+tenants",
     "visits",
     "priming",
     "hundreds",

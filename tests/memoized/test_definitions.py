@@ -14,7 +14,6 @@ import pytest
 
 from meshcache import MISSING
 from meshcache.codec import definitions
-from meshcache.memoized.aliases import usage
 from meshcache.testing import isolated
 from tests.memoized.test_contents import memoize
 
@@ -536,16 +535,10 @@ def test_schemas_for_each_request_do_not_cost_other_results(cache, caplog, count
     cached.invalidate(Decimal("1.5"), make(299))
 
     assert MISSING is cached.peek(Decimal("1.50"), make(299))
-    assert [1, 298] == [
-        cached.peek(3, make(1)),
-        cached.peek(Decimal("1.50"), make(298)),
-    ]
-    (warning,) = caplog.messages
-    assert "a class with the same definition" in warning
+    assert (1, []) == (cached.peek(3, make(1)), caplog.messages)
 
 
-def test_a_global_class_is_invalidated_by_name_beside_any_schemas(cache, monkeypatch):
-    monkeypatch.setattr(usage, "MAX_CLASS_KEYS", 0)
+def test_a_global_class_is_invalidated_by_its_name(cache, monkeypatch):
     cached = memoize(cache, lambda schema: schema.number)
     monkeypatch.setitem(globals(), "Order", old := make_schema(1, "Order"))
     cached(old)

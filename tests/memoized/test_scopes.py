@@ -164,25 +164,231 @@ def test_readers_of_its_scope_do_not_wait_for_a_refresh(meanwhile):
         assert MISSING is price.peek(1)
 
 
-def test_background_refresh_without_the_callers_scope_is_not_stored(until):
-    current, loads = threading.local(), []
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_callers_reload_if_a_background_refresh_lacks_their_scope(
+    until, caplog, is_batch
+):
+    current, prices = threading.local(), [1]
 
     def read_tenant():
         return getattr(current, "tenant", "public")
 
-    @meshcache.memoize(name="f", identity="code", scope=read_tenant, ttl=10, stale=600)
-    def name():
-        loads.append(1)
-        return read_tenant()
+    def load(keys):
+        return {key: (read_tenant(), prices[-1]) for key in keys}
 
+    memoize = meshcache.memoize_many if is_batch else meshcache.memoize
+    name = f"refresh {is_batch}"
+    price = memoize(name=name, identity="code", scope=read_tenant, ttl=10, stale=600)(
+        load
+    )
     current.tenant = "acme"
     with time_travel() as time:
-        name(), time.advance(11), name()
-        until(
-            lambda: not meshcache.node()._runtime.background.is_running(name.key_for())
-        )
+        price((1,))
+        prices.append(2)
+        time.advance(11)
+        assert {1: ("acme", 1)} == price((1,))
+        until(lambda: "could not be refreshed" in caplog.text)
+        time.advance(60)
 
-        assert ["acme", 1] == [name(), len(loads)]
+        assert {1: ("acme", 2)} == price((1,))
+    assert "lacks their scope" in caplog.text
+
+
+# --- scopes that a load reads --------------------------------------------------------
+
+
+class Reports:
+    """A function without a scope, which reads those of a cache in some way."""
+
+    def __init__(self, way="call", form="plain", **options):
+        self.price, self.loads, self.form = 1, 0, form
+        self.shop = meshcache.Cache("shop", scope=tenant.get)
+        self.name = self.shop.memoize(name="name", identity="code")(
+            lambda: tenant.get()
+        )
+        self.middle = meshcache.memoize(name="middle", identity="code")(
+            lambda: self.name()
+        )
+        self.way = getattr(self, way)
+        options |= {"name": "report", "identity": "code"}
+        if form == "batch":
+            memoize = meshcache.memoize_many(**options)
+            self.function = memoize(lambda keys: {k: self.query() for k in keys})
+        else:
+            self.function = meshcache.memoize(**options)(lambda year: self.query())
+
+    def call(self):
+        return self.name()
+
+    def nested(self):
+        return self.middle()
+
+    def key(self):
+        return self.shop.get_or_load("name", tenant.get)
+
+    def untracked(self):
+        with meshcache.untracked():
+            return self.name()
+
+    def query(self):
+        self.loads += 1
+        return self.way(), self.price
+
+    def read(self, name):
+        with serve(name):
+            if self.form == "batch":
+                return self.function([2027])[2027]
+            return self.function(2027)
+
+
+@pytest.mark.parametrize("form", ["plain", "batch"])
+@pytest.mark.parametrize("way", ["call", "nested", "key", "untracked"])
+def test_result_varies_with_each_scope_that_its_load_reads(way, form, caplog):
+    reports = Reports(way, form)
+    for price in (1, 2):
+        reports.price = price
+        for name in "abcabc":
+            assert (name, price) == reports.read(name)
+        reports.function.invalidate(2027)
+
+    # Only the first result of a batch function is loaded again.
+    assert (6 + (form == "batch"), "") == (reports.loads, caplog.text)
+
+
+def test_another_process_finds_the_results_of_an_adopted_scope():
+    first, second = Reports(), Reports()
+    first.read("a")
+
+    with serve("a"):
+        assert ("a", 1) == Reports().function.peek(2027)
+    assert [("a", 1), ("b", 1)] == [second.read("a"), second.read("b")]
+    assert 1 == second.loads
+
+
+def test_scopes_add_up():
+    tier = ContextVar("tier")
+    cache = meshcache.Cache("shop", scope=tenant.get)
+    price = cache.memoize(name="price", identity="code", scope=tier.get)(
+        lambda: (tenant.get(), tier.get())
+    )
+
+    for name, level in [("a", 1), ("a", 2), ("b", 1)]:
+        tier.set(level)
+        with serve(name):
+            assert (name, level) == price()
+
+
+def test_scope_none_ends_what_is_read_below_it():
+    reports = Reports(scope=None)
+    outer = meshcache.memoize(name="outer", identity="code")(
+        lambda: reports.function(2027)
+    )
+
+    for name in "ab":
+        with serve(name):
+            assert ("a", 1) == outer()
+    assert 1 == outer.cache_info().misses
+
+
+def test_value_that_was_set_goes_when_its_function_adopts_a_scope():
+    job, worker, reports = Reports(), Reports(), Reports()
+    with serve("a"):
+        job.function.set(("a", 1), 2027)
+    assert ("a", 1) == worker.read("a")
+
+    with serve("a"):
+        reports.function(2026)
+
+    assert ("b", 1) == worker.read("b")
+
+
+def test_refresh_stores_its_result_in_a_scope_that_it_has_just_read():
+    reports = Reports()
+
+    with serve("a"):
+        reports.function.refresh(2027)
+        assert ("a", 1) == reports.function.peek(2027)
+    assert ("b", 1) == reports.read("b")
+
+
+def test_result_built_on_a_call_without_its_scope_is_not_stored():
+    shop = Shop()
+    outer = meshcache.memoize(name="outer", identity="code")(lambda: shop.function(1))
+
+    for _ in range(3):
+        outer()
+
+    assert 3 == shop.loads
+
+
+def test_first_result_is_not_stored_for_a_tenant_that_its_load_has_activated():
+    reports = Reports()
+
+    @meshcache.memoize(name="switch", identity="code")
+    def switch():
+        name = reports.name()
+        tenant.set("b")
+        return name
+
+    for name in "ab":
+        assert name == Context().run(lambda name=name: tenant.set(name) and switch())
+
+
+@pytest.mark.parametrize("way", ["call", "all", "inner", "tag", "clear"])
+def test_invalidation_during_the_first_load_of_a_scope_wins(way):
+    reports = Reports()
+    writes = {
+        "call": lambda: report.invalidate(),
+        "all": lambda: report.invalidate_all(),
+        "inner": reports.name.invalidate,
+        "tag": lambda: meshcache.invalidate_tags("prices"),
+        "clear": meshcache.Cache("memoize").clear,
+    }
+
+    @meshcache.memoize(name="first", identity="code")
+    def report():
+        meshcache.tag("prices")
+        found = reports.query()
+        if reports.price == 1:
+            reports.price = 2
+            Context().run(writes[way])
+        return found
+
+    with serve("a"):
+        assert [("a", 1), ("a", 2)] == [report(), report()]
+
+
+def test_scope_that_is_defined_for_each_request_never_mixes_tenants():
+    @meshcache.memoize(name="plan", identity="code", ignore="cache")
+    def plan(cache):
+        return cache.get("plan")
+
+    caches = {}
+    for name in "ab":
+        caches[name] = meshcache.Cache("plans", scope=lambda name=name: name)
+        caches[name].set("plan", name)
+
+    assert [*"abab"] == [plan(caches[name]) for name in "abab"]
+
+
+def test_callers_that_wait_for_the_first_load_share_those_of_their_scopes():
+    shop, loads = meshcache.Cache("shop", scope=tenant.get), []
+
+    @meshcache.memoize(name="slow", identity="code")
+    async def report():
+        loads.append(await shop.aget_or_load("name", tenant.get))
+        await asyncio.sleep(0.02)
+        return tenant.get()
+
+    async def read(name):
+        tenant.set(name)
+        return await report()
+
+    async def read_all():
+        return await asyncio.gather(*map(read, "ab" * 10))
+
+    assert [*"ab" * 10] == asyncio.run(read_all())
+    assert ["a", "b"] == sorted(loads)
 
 
 def test_keys_and_locks_of_a_cache_have_its_scope(do):

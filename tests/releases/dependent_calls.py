@@ -1,6 +1,7 @@
 """A Django site for `application.py`, which runs on this release and the previous."""
 
 from decimal import Decimal
+from enum import IntEnum
 
 import django
 from django.conf import settings
@@ -26,7 +27,11 @@ with django.db.connection.schema_editor() as editor:
 
 database = {"price": 0}
 cache = meshcache.Cache("site", ttl=3600)
-SHARED = {"scope": None} if hasattr(meshcache, "untracked") else {}
+SHARED = {"scope": None}
+
+
+class Kind(IntEnum):
+    GREEN = 4
 
 
 def memoize(name, function, **options):
@@ -42,6 +47,8 @@ scoped = memoize("scoped", query)
 bare = memoize("bare", lambda: query(0))
 mixed = memoize("mixed", lambda teas: query(0))
 shared = memoize("shared", query, **SHARED)
+flagged = memoize("flagged", query, **SHARED)
+spoken = memoize("spoken", lambda tea: (translation.get_language(), query(tea)))
 outer = memoize("outer", lambda: shared(4), **SHARED)
 many = cache.memoize_many(name="many", identity="code")(
     lambda teas: {tea: query(tea) for tea in teas}
@@ -52,7 +59,9 @@ READS = {
     "scoped": lambda: [scoped(4), scoped(4.0), scoped(Decimal("4.00"))],
     "bare": lambda: [bare()],
     "mixed": lambda: [mixed([]), mixed([4.0])],
-    "shared": lambda: [shared(4), shared(4.0)],
+    "shared": lambda: [shared(4), shared(4.0), shared(Kind.GREEN)],
+    "flagged": lambda: [flagged(4, True), flagged(4, 1)],
+    "spoken": lambda: [spoken(4)[1]],
     "many": lambda: [many([4])[4], many([4.0])[4.0]],
     "watched": lambda: [watched(4), watched("4")],
     "outer": lambda: [outer()],
@@ -65,6 +74,10 @@ WRITES = [
     ("bare", bare.invalidate),
     ("mixed", lambda: [mixed.invalidate([]), mixed.invalidate([4])]),
     ("shared", lambda: shared.invalidate(4)),
+    ("shared", lambda: shared.invalidate(Decimal("4.0"))),
+    ("flagged", lambda: flagged.invalidate(4, 1)),
+    ("flagged", lambda: flagged.invalidate("4", True)),
+    ("spoken", lambda: spoken.invalidate(4)),
     ("many", lambda: many.invalidate(4)),
     ("watched", lambda: Tea(pk=4).save()),
     ("outer", lambda: cache.invalidate_tags("teas")),
@@ -78,3 +91,8 @@ def read(name):
         with translation.override(language):
             prices.update(READS[name]())
     return sorted(prices)
+
+
+def speak(language):
+    with translation.override(language):
+        return spoken(4)[0]

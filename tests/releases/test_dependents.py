@@ -44,16 +44,49 @@ def test_each_write_reaches_the_results_of_both_releases(start, previous, own_ho
             assert [[2], [2]] == [each(f"site.read({name!r})") for each in both], at
 
 
-def test_new_worker_reaches_what_the_previous_release_has_stored(start, previous):
-    old, earlier = deploy(start, previous), deploy(start, CHECKOUT)
-    earlier("site.read('scoped')")
-    old("site.read('scoped'), site.read('shared'), site.scoped(5)")
+def test_each_write_of_the_previous_release_reaches_what_it_has_never_read(
+    start, previous
+):
+    new, old = deploy(start, CHECKOUT), deploy(start, previous)
+    settle(old, new)
+
+    for at, name in enumerate(old("[name for name, _ in site.WRITES]")):
+        set_price(1, old, new)
+        new("site.cache.clear()")
+        assert [1] == new(f"site.read({name!r})")
+        set_price(2, old, new)
+
+        old(f"site.WRITES[{at}][1]()")
+
+        assert [2] == new(f"site.read({name!r})"), at
+
+
+def test_results_of_the_previous_release_are_served_and_invalidated(start, previous):
+    old = deploy(start, previous)
+    names = old("[*site.READS]")
+    for name in names:
+        old(f"site.read({name!r})")
     new = deploy(start, CHECKOUT)
-    settle(old, earlier, new)
-    set_price(1, old, new)
+    settle(old, new)
+    old("meshcache.stop()")
+    set_price(1, new)
 
-    new("site.scoped.invalidate(4)")
+    assert [[0]] * len(names) == [new(f"site.read({name!r})") for name in names]
+    for at, name in enumerate(new("[name for name, _ in site.WRITES]")):
+        new(f"site.WRITES[{at}][1]()")
+        assert [1] == new(f"site.read({name!r})"), at
 
-    assert [[1], 0] == old("site.read('scoped'), site.scoped(5)")
-    # The result without a scope could be in another language.
-    assert [[0], 1] == new("site.read('shared'), site.scoped(5)")
+    # Its untagged results have gone, so an invalidation no longer removes them all.
+    new("site.shared(5)")
+    set_price(2, new)
+    new("site.shared.invalidate(4)")
+    assert [2, 1] == new("site.shared(4.0), site.shared(5)")
+
+
+def test_no_release_serves_the_other_s_result_in_another_language(start, previous):
+    both = [deploy(start, each) for each in (CHECKOUT, previous)]
+    settle(*both)
+
+    for application in (*both, *both):
+        for language in ("en", "de", "en-us", "fr"):
+            assert language == application(f"site.speak({language!r})")

@@ -1,24 +1,42 @@
-"""Keeps the tenants and languages of a Django site apart in memoized functions.
+"""Keeps the tenants, languages and time zones of a Django site apart.
 
-Importing this module makes them the default of the option `scope`; see `frameworks`.
+No query shows that it depends on the tenant, so every memoized function has that scope.
+The language and the zone count only for the results whose loads have read them. Django
+keeps each in a private local, which this module wraps to see those reads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from datetime import tzinfo
 from functools import cache, partial
-from typing import Any
+from types import ModuleType
+from typing import Any, Final, final
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.signals import setting_changed
+from django.utils import timezone
 from django.utils.module_loading import import_string
-from django.utils.translation import get_language
+from django.utils.translation import get_language, trans_real
 
-from meshcache.memoized.scopes import set_default_reader
+from meshcache.integrations.backends.django_threads import use_own_thread
+from meshcache.logs import Logger
+from meshcache.memoized.scopes import framework
+from meshcache.model import UNSET
+from meshcache.operations.loads.hooks import async_hooks
+from meshcache.runtime.loading.chain import get_load, record_scope
+from meshcache.runtime.loading.scopes import ScopeReader, ScopeValue, Unreadable
 
+_SETTINGS: Final = frozenset({"CACHES", "LANGUAGE_CODE", "MIDDLEWARE", "TIME_ZONE"})
+
+_log: Final = Logger("meshcache.integrations")
 _import = cache(import_string)
 _is_reading = ContextVar("meshcache_reading_tenant", default=False)
+
+
+# --- the tenant ----------------------------------------------------------------------
 
 
 def _read_tenant(key_function: Any) -> str:
@@ -33,28 +51,141 @@ def _read_tenant(key_function: Any) -> str:
         _is_reading.reset(token)
 
 
-def _read_all(readers: list[Callable[[], object]]) -> str:
-    return repr([read() for read in readers])
+def _read_tenants(key_functions: list[Any]) -> str:
+    return repr([*map(_read_tenant, key_functions)])
 
 
-def _follow_settings(setting: str = "CACHES", **_: Any) -> None:
-    if setting not in {"CACHES", "MIDDLEWARE"}:
-        return
+def _list_key_functions() -> list[Any]:
     # A `MigratingCache` has the settings of its earlier backend under "REDIS".
     aliases = [*settings.CACHES.values()]
     aliases += [each["REDIS"] for each in aliases if "REDIS" in each]
-    functions = dict.fromkeys(each.get("KEY_FUNCTION") for each in aliases)
-    readers: list[Callable[[], object]] = [
-        partial(_read_tenant, function) for function in functions if function
-    ]
-    if any(name.endswith("LocaleMiddleware") for name in settings.MIDDLEWARE or ()):
-        readers.append(get_language)
-    if len(readers) > 1:
-        readers = [partial(_read_all, readers)]
-    set_default_reader(readers[0] if readers else None)
+    return [*filter(None, dict.fromkeys(each.get("KEY_FUNCTION") for each in aliases))]
+
+
+@sync_to_async
+def _call_in_thread(read: Callable[[], object]) -> object:
+    """Call *read* in the thread of the ORM, whose `connection` may have the tenant."""
+    return read()
+
+
+# --- the language and the time zone --------------------------------------------------
+
+
+def _name_language(translation: Any) -> object:
+    if translation is None:
+        return settings.LANGUAGE_CODE
+    to_language = getattr(translation, "to_language", None)
+    return None if to_language is None else to_language()
+
+
+def _name_zone(zone: tzinfo | None) -> object:
+    if zone is None:
+        return settings.TIME_ZONE
+    if type(zone).__repr__ is object.__repr__:  # Another may get its address.
+        return Unreadable(type(zone).__name__)
+    return getattr(zone, "key", None) or repr(zone)
+
+
+def _read_zone() -> object:
+    name = _name_zone(timezone.get_current_timezone())
+    if type(name) is Unreadable:
+        raise TypeError("the time zone has no name")
+    return name
+
+
+@final
+class _WatchedLocal:
+    """Stands for a local of Django, and notes each read of its value in a load."""
+
+    __slots__ = ("_parts",)
+
+    def __init__(
+        self, local: object, reader: ScopeReader, name: Callable[[Any], object]
+    ) -> None:
+        object.__setattr__(self, "_parts", (local, reader, name))
+
+    def __getattribute__(self, attribute: str) -> Any:
+        local, reader, name = _get_parts(self)
+        if get_load() is None or attribute != "value":
+            return getattr(local, attribute)
+        value = getattr(local, attribute, UNSET)
+        record_scope((reader, name(None if value is UNSET else value)))
+        if value is UNSET:
+            raise AttributeError(attribute)
+        return value
+
+    def __setattr__(self, attribute: str, value: object) -> None:
+        setattr(_get_parts(self)[0], attribute, value)
+
+    def __delattr__(self, attribute: str) -> None:
+        delattr(_get_parts(self)[0], attribute)
+
+
+_get_parts: Final = vars(_WatchedLocal)["_parts"].__get__
+
+_language: Final = ScopeReader("language", get_language)
+_zone: Final = ScopeReader("time zone", _read_zone)
+_LOCALS: Final[tuple[tuple[Any, ScopeReader, Callable[[Any], object]], ...]] = (
+    (trans_real, _language, _name_language),
+    (timezone, _zone, _name_zone),
+)
+
+
+def _watch_locals() -> None:
+    """Wrap both locals, unless they are. Tests and `runserver` replace one of them."""
+    for module, reader, name in _LOCALS:
+        if type(local := module._active) is not _WatchedLocal:  # noqa: SLF001
+            module._active = _WatchedLocal(local, reader, name)  # noqa: SLF001
+
+
+def _has_local(module: ModuleType) -> bool:
+    return hasattr(module, "_active")
+
+
+# --- the settings --------------------------------------------------------------------
+
+
+def _read_earlier_scope(tenants: int, tenant: object) -> ScopeValue:
+    """Return the language's reader, and the scope of 0.12 under `LocaleMiddleware`."""
+    language = get_language()
+    if not tenants:
+        return _language, language
+    listed = repr([tenant]) if tenants == 1 else str(tenant)
+    return _language, f"{listed[:-1]}, {language!r}]"
+
+
+def _follow_settings(setting: str = "CACHES", **_: Any) -> None:
+    if setting not in _SETTINGS:
+        return
+    functions, tenant = _list_key_functions(), None
+    if functions:
+        has_one = len(functions) == 1
+        read = _read_tenant if has_one else _read_tenants
+        bound = partial(read, functions[0] if has_one else functions)
+        tenant = ScopeReader("tenant", bound, in_thread=_call_in_thread)
+    framework.set_tenant(tenant)
+    # With the default LANGUAGES, a job has "en-us" where a request has "en".
+    code = settings.LANGUAGE_CODE
+    _language.usual = code, code.partition("-")[0]
+    _zone.usual = (settings.TIME_ZONE,)
+    has_locale = any(n.endswith("LocaleMiddleware") for n in settings.MIDDLEWARE or ())
+    read_earlier = partial(_read_earlier_scope, len(functions))
+    framework.read_earlier = read_earlier if has_locale else None
 
 
 def install() -> None:
     """Follow Django's settings, which a server's master may import this without."""
     _follow_settings()
     setting_changed.connect(_follow_settings)
+    framework.observed = [_language, _zone]
+    if use_own_thread not in async_hooks:
+        async_hooks.append(use_own_thread)
+    if all(_has_local(module) for module, _, _ in _LOCALS):
+        framework.watch = _watch_locals
+        _watch_locals()
+    else:
+        framework.unobserved = _language, _zone
+        _log.warning(
+            "cannot see which results read the language or the time zone in this "
+            "version of Django, so all memoized results and pages vary with both"
+        )

@@ -1,0 +1,325 @@
+"""Tell all processes which scopes a function has adopted, and watch its loads.
+
+A process reads the function's *record of scopes* before its first hit, and adds to it
+what its own loads adopt. A lost record costs loads, but no wrong result (`scopes`).
+
+Two kinds of result were stored without anybody watching what they depend on: those from
+`set`, and those of 0.12. So whoever adds a scope to the record removes all results.
+That is not needed for a new function, whose first result moves to its right key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final, TypeVar, final
+
+from meshcache.codec.values import MsgpackCodec
+from meshcache.config.notices import log_notice
+from meshcache.errors import PeerUnavailable, SerializationError
+from meshcache.memoized.aliases.aliases import Aliases
+from meshcache.memoized.aliases.record import MAX_ATTEMPTS, Record
+from meshcache.memoized.scopes import Scope, Scopes, framework
+from meshcache.model import UNSET
+from meshcache.operations.invalidations import clear
+from meshcache.operations.loads.single import (
+    LoadResult,
+    RefreshDiscarded,
+    ScopesChanged,
+)
+from meshcache.operations.reads import read_located
+from meshcache.operations.region import Region
+from meshcache.operations.steps import Steps
+from meshcache.runtime.loading.chain import ActiveLoad, record_scope, skip_store
+from meshcache.runtime.loading.scopes import ScopeValue, has_scope_readers
+from meshcache.runtime.runtime import Runtime
+
+Result = TypeVar("Result")
+
+MAX_EARLIER_MISSES: Final = 256
+"""After so many misses in a row, a process no longer looks under the keys of 0.12."""
+
+_codec: Final = MsgpackCodec()
+
+
+@final
+class Adoption:
+    """What one function's loads have learnt about its *scopes*. Thread-safe."""
+
+    def __init__(self, scopes: Scopes, region: Region, aliases: Aliases) -> None:
+        self.scopes: Final = scopes
+        self.aliases: Final = aliases
+        self.has_loaded = False
+        self.region: Final = region
+        self._node_id = b""
+        self._shared: tuple[str, ...] = ()
+        self._is_recorded = False
+        self._earlier_misses = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what belongs to this process's node."""
+        state = vars(self) | {"_node_id": b"", "_shared": ()}
+        return {name: value for name, value in state.items() if name != "_record"}
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a load of the function can read a scope that matters."""
+        return not self.scopes.is_for_everyone and has_scope_readers()
+
+    @property
+    def has_news(self) -> bool:
+        """Whether `share` has something to add to the record."""
+        is_first_load = self.has_loaded and not self._is_recorded
+        return is_first_load or self.scopes.adopted != self._shared
+
+    def is_informed(self, runtime: Runtime) -> bool:
+        """Return whether this process has read the record, or need not."""
+        if self._node_id != runtime.me.node_id and self.is_needed:
+            return False
+        self.scopes.needs_reading = bool(self.scopes.adopted)
+        return True
+
+    def load(
+        self, runtime: Runtime, begin: Callable[[bool], Steps[Result]]
+    ) -> Steps[Result]:
+        """Run the steps from *begin*, which is told if it must read its scope again."""
+        scopes, adopted = self.scopes, self.scopes.adopted
+        if self._node_id != runtime.me.node_id:
+            yield from self.share(runtime)
+        while True:  # It ends, because the scopes only grow.
+            with suppress(ScopesChanged):
+                result = yield from begin(scopes.adopted != adopted)
+                break
+        if self.has_news:
+            yield from self.share(runtime)
+        return result
+
+    def prepare_set(self, runtime: Runtime | None) -> Steps[None]:
+        """Find the scopes for a value that the application has made itself.
+
+        Until the function has run, nothing shows whether it reads the language or the
+        time zone. They then count unless they are the site's own.
+        """
+        if runtime is None or not self.is_needed:
+            return
+        yield from self.share(runtime)
+        if not self._is_recorded:
+            readers = framework.observed
+            self.scopes.adopt(r.name for r in readers if r.read_value() not in r.usual)
+            if self.has_news:
+                yield from self.share(runtime)
+
+    def share(self, runtime: Runtime | None) -> Steps[bool]:
+        """Merge the adopted scopes with the record's; return whether it had more."""
+        if runtime is None or not self.is_needed:
+            return False
+        scopes, before = self.scopes, self.scopes.adopted
+        if self._node_id != runtime.me.node_id:
+            self._is_recorded, self._earlier_misses = False, 0
+            if framework.read_earlier is not None:
+                yield from self.aliases.synchronize(runtime)
+        added = yield from self._merge_record(runtime)
+        is_first = not added.issubset(self._shared)
+        self._node_id, self._shared = runtime.me.node_id, scopes.adopted
+        if is_first and not (yield from self.aliases.is_new(runtime)):
+            with suppress(PeerUnavailable):  # The engine keeps trying.
+                yield from clear(self.region, runtime)
+        return scopes.adopted != before
+
+    def _merge_record(self, runtime: Runtime) -> Steps[set[str]]:
+        """Return the names that this process has added to the record."""
+        for _ in range(MAX_ATTEMPTS):
+            if (found := (yield from self._record.read(runtime))) is None:
+                break
+            data, version = found
+            stored = _decode_names(data)
+            self.scopes.adopt(stored)
+            names = self.scopes.adopted
+            if stored.issuperset(names) and (data or not self.has_loaded):
+                self._is_recorded = bool(data)
+                return set()
+            data = _codec.encode(sorted(stored.union(names)))
+            if is_written := (yield from self._record.write(runtime, data, version)):
+                self._is_recorded = True
+                return {*names} - stored
+            if is_written is None:
+                break
+        self._is_recorded |= self.has_loaded  # Or each miss would wait for that host.
+        return set()
+
+    @cached_property
+    def _record(self) -> Record:
+        return Record("scopes", self.region)
+
+    # --- the results of 0.12 -----------------------------------------------------
+
+    def find_earlier_scope(self, runtime: Runtime, scope: Scope | None) -> Scope | None:
+        """Return the scope in which 0.12 may have stored a call, if that is another.
+
+        Under `LocaleMiddleware` it has put the language into the keys of all functions.
+        """
+        scopes, read = self.scopes, framework.read_earlier
+        if (
+            read is None
+            or scopes.declared
+            or scopes.is_for_everyone
+            or self._earlier_misses >= MAX_EARLIER_MISSES
+            or not self.aliases.get_usage(runtime).has_earlier_scopes
+        ):
+            return None
+        has_tenant = scope is not None and framework.tenant is not None
+        language, key = read(scope.values[0][1] if scope and has_tenant else UNSET)
+        if scopes.adopted not in {(), (language.name,)}:
+            return None
+        return Scope(key, ((language, language.read_value()),))
+
+    def read_earlier(
+        self,
+        region: Region,
+        runtime: Runtime,
+        scope: Scope,
+        located: Mapping[Any, tuple[object, bytes]],
+    ) -> Steps[dict[Any, Any]]:
+        """Return the fresh results under these keys of an earlier *scope*."""
+        found = yield from read_located(region, runtime, located)
+        self._earlier_misses = 0 if found else self._earlier_misses + 1
+        if found:  # They may depend on the language.
+            record_scope(scope.values[0])
+        return found
+
+
+@final
+class ScopeCheck:
+    """Checks that the key of one call has all scopes that its load reads.
+
+    Args:
+        adoption: the function's.
+        scope: the one in the key.
+        store_again: stores a result in the scopes that its function has by then, if the
+            given check still holds once it has the lease.
+    """
+
+    __slots__ = ("_adopted", "_adoption", "_scope", "_store_again", "_versions")
+
+    def __init__(
+        self,
+        adoption: Adoption,
+        scope: Scope | None,
+        store_again: Callable[[LoadResult, Callable[[], bool]], Steps[None]]
+        | None = None,
+    ) -> None:
+        self._adoption = adoption
+        self._scope = scope
+        self._store_again = store_again
+        self._adopted = adoption.scopes.adopted
+        self._versions: tuple[Any, int, int] | None = None
+
+    def watch(self, active: ActiveLoad, runtime: Runtime | None = None) -> None:
+        """Have a load that is about to run ask this check when it ends."""
+        adoption = self._adoption
+        if adoption.scopes.is_for_everyone or active.scopes is None:
+            active.scopes = None
+            return
+        framework.prepare_load(active.scopes)
+        active.has_scopes = self._check
+        if runtime is not None:
+            shared, adoption.has_loaded = runtime.store.shared, True
+            self._versions = shared, shared.tag_version, shared.clear_version
+
+    def _check(self, read: Collection[ScopeValue]) -> bool:
+        if self._adoption.scopes.check(self._scope, read):
+            return True
+        self._adoption.region.counters.unstored()
+        self._adoption.region.streak.extend(
+            "it reads a scope that raises, or that is defined anew for each call; "
+            "define that once, or pass scope=None if all callers get the same result"
+        )
+        return False
+
+    def announce(self, runtime: Runtime) -> Steps[None]:
+        """Tell the cluster of the scopes that the load has added."""
+        if self._adoption.has_news:
+            yield from self._adoption.share(runtime)
+
+    def is_outdated(self, runtime: Runtime) -> Steps[bool]:
+        """Return whether the cluster knows of a scope that the key lacks."""
+        yield from self._adoption.share(runtime)
+        return self._adoption.scopes.adopted != self._adopted
+
+    def keep(self, runtime: Runtime, loaded: LoadResult) -> Steps[None]:
+        """Store a result whose key has lacked a scope, if it is certainly current.
+
+        The lease of its right key begins too late to notice an invalidation. But each
+        invalidation of a new function is broadcast, so this host has seen it.
+        """
+        if self._store_again is None or self._versions is None:
+            return
+        adoption = self._adoption
+        has_adopted = adoption.scopes.adopted != self._adopted
+        if not has_adopted or not (yield from adoption.aliases.is_new(runtime)):
+            return
+        shared, tag_version, clear_version = self._versions
+
+        def is_current() -> bool:
+            return (
+                runtime.store.shared is shared
+                and not shared.tags.covers(tag_version, loaded.active.tag_hashes)
+                and not shared.covers_key(clear_version, adoption.region.prefix)
+            )
+
+        yield from self._store_again(loaded, is_current)
+
+
+def has_read_only(
+    scope: Scope, before: Scope | None, read: Collection[ScopeValue]
+) -> bool:
+    """Return whether a load that began in *before* has in fact run in *scope*.
+
+    That was read after the load, which may have activated another language or tenant.
+    """
+    values = [(reader.read, value) for reader, value in scope.values]
+    seen = (*read, *(() if before is None else before.values))
+    return all((reader.read, value) in values for reader, value in seen)
+
+
+def guard_background_load(
+    region: Region,
+    scopes: Scopes,
+    scope: Scope,
+    loader: Callable[..., Any],
+    *,
+    is_async: bool,
+) -> Callable[..., Any]:
+    """Return *loader*, which then fails on a thread that lacks its caller's *scope*.
+
+    Callers reload the results of *region* themselves from then on.
+    """
+
+    def check(tenant: object) -> None:
+        if name := scope.find_difference(tenant):
+            skip_store()
+            region.stop_background_refreshes()
+            log_notice(
+                f"callers of {region.label} now wait for its refreshes, because a "
+                f"background thread lacks their scope ({name}); keep that in a context "
+                "variable, or pass it on with meshcache.carry_state"
+            )
+            raise RefreshDiscarded(f"it lacks its caller's scope ({name})")
+
+    def load(*args: Any) -> Any:
+        check(UNSET)
+        return loader(*args)
+
+    async def aload(*args: Any) -> Any:
+        check(await scopes.read_tenant())
+        return await loader(*args)
+
+    return aload if is_async else load
+
+
+def _decode_names(data: bytes) -> set[str]:
+    with suppress(SerializationError):
+        if isinstance(names := _codec.decode(data), list):
+            return {name for name in names if isinstance(name, str)}
+    return set()

@@ -1,0 +1,96 @@
+"""What reads a *scope*: something that keeps callers apart, such as a tenant.
+
+A load notes each reader that it uses, with the value (`chain.record_scope`). Processes
+tell each other about a reader by its name (`memoized.scopes`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple, TypeAlias, final
+from weakref import WeakValueDictionary, ref
+
+from meshcache.codec.keys import encode_key
+from meshcache.interrupts import is_interrupt
+
+_PLAIN_TYPES: Final = frozenset({int, str, type(None)})
+
+
+class Unreadable(NamedTuple):
+    """Stands for the value of a scope whose function has raised this *error*."""
+
+    error: str
+
+
+@final
+class Namesakes(set["ref[ScopeReader]"]):
+    """The readers of this process that have one name.
+
+    There are several if a cache or a function is defined again, perhaps per request.
+    """
+
+
+_by_name: Final[WeakValueDictionary[str, Namesakes]] = WeakValueDictionary()
+
+
+@final
+class ScopeReader:
+    """Reads one scope of the caller. Thread-safe.
+
+    Args:
+        name: the same in all processes.
+        read: returns the caller's value.
+        usual: the few values that a site has unless a request chooses others.
+        in_thread: calls a function for a task, in the thread that has the value.
+    """
+
+    __slots__ = ("__weakref__", "_namesakes", "in_thread", "name", "read", "usual")
+
+    def __init__(
+        self,
+        name: str,
+        read: Callable[[], object],
+        usual: tuple[str, ...] = (),
+        in_thread: Callable[[Callable[[], object]], Awaitable[object]] | None = None,
+    ) -> None:
+        self.name: Final = name
+        self.read: Final = read
+        self.usual = usual
+        self.in_thread: Final = in_thread
+        self._namesakes = find_namesakes(name)
+        self._namesakes.add(ref(self, self._namesakes.discard))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ScopeReader, (self.name, self.read, self.usual, self.in_thread)
+
+    def read_value(self) -> object:
+        """Return the caller's value as `simplify_value` does, or `Unreadable`.
+
+        Raises:
+            KeyRefused: the value has no stable encoding.
+        """
+        try:
+            value = self.read()
+        except Exception as error:
+            if is_interrupt(error):
+                raise
+            return Unreadable(type(error).__name__)
+        return value if type(value) in _PLAIN_TYPES else encode_key(value)
+
+
+ScopeValue: TypeAlias = tuple[ScopeReader, object]
+
+
+def simplify_value(value: object) -> object:
+    """Return an int, a string or None as it is, and the encoding of any other value."""
+    return value if type(value) in _PLAIN_TYPES else encode_key(value)
+
+
+def find_namesakes(name: str) -> Namesakes:
+    """Return the readers that have this name, now and from now on."""
+    return _by_name.setdefault(name, Namesakes())
+
+
+def has_scope_readers() -> bool:
+    """Return whether this process has defined any scope."""
+    return bool(_by_name)

@@ -1,0 +1,245 @@
+"""Django sites with tenants, languages and time zones, one for each function."""
+
+import asyncio
+import sys
+import tempfile
+import threading
+from datetime import UTC, datetime
+from itertools import product
+from zoneinfo import ZoneInfo
+
+import django
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from django.conf import settings
+from django.core.cache import cache
+from django.db import connection, connections
+from django.test import override_settings
+from django.utils import timezone, translation
+
+import meshcache
+from meshcache.testing import isolated
+
+DELIVERY = datetime(2027, 3, 1, 23, tzinfo=UTC)
+LOCALE = "django.middleware.locale.LocaleMiddleware"
+loads = []
+
+
+def configure(folder, key_function=None, **more):
+    backend = {"BACKEND": "meshcache.integrations.django.MeshCache"}
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{folder}/db"}
+    settings.configure(
+        CACHES={"default": backend | {"KEY_FUNCTION": key_function}},
+        DATABASES={"default": database},
+        INSTALLED_APPS=["django.contrib.contenttypes"],
+        USE_TZ=True,
+        **more,
+    )
+    django.setup()
+
+
+def memoize(function, **options):
+    def counted():
+        loads.append(function)
+        return function()
+
+    name = f"{function.__name__} {len(loads)}"
+    return meshcache.memoize(name=name, identity="code", **options)(counted)
+
+
+def name_day():
+    return translation.gettext("Monday")
+
+
+def find_date():
+    return timezone.localdate(DELIVERY)
+
+
+def make_key(key, prefix, version):
+    return f"{getattr(connection, 'tenant', 'public')}:{key}"
+
+
+def count_broadcasts():
+    return meshcache.node()._runtime.store.shared.tag_version
+
+
+def results_vary_only_with_the_language_or_zone_that_they_read(folder):
+    configure(folder)
+    functions = {each: memoize(each) for each in (name_day, find_date, int)}
+    both = memoize(lambda: (functions[name_day](), functions[find_date]()))
+    zones = "Asia/Tokyo", "America/New_York", settings.TIME_ZONE
+    for language, zone in 2 * [*product(("de", "fr", "en"), zones)]:
+        with translation.override(language), timezone.override(ZoneInfo(zone)):
+            assert all(plain() == cached() for plain, cached in functions.items())
+            assert (name_day(), find_date()) == both()
+    assert [3, 3, 1] == [*map(loads.count, functions)], loads
+    assert 3 + 3 + 1 + 9 == len(loads)
+
+
+def language_is_seen_after_django_has_replaced_its_local(folder):
+    configure(folder)
+    cached = memoize(name_day)
+    with override_settings(LANGUAGE_CODE="nl"):
+        for language in ("de", "fr"):
+            with translation.override(language):
+                assert name_day() == cached()
+
+
+def all_results_vary_if_the_locals_cannot_be_found(folder):
+    configure(folder)
+    from meshcache.integrations.backends import django_scope
+
+    django_scope._has_local = lambda _: False
+    cached = memoize(name_day)
+    for language in ("de", "fr", "de"):
+        with translation.override(language):
+            assert name_day() == cached()
+    assert 2 == len(loads)
+
+
+def site_s_own_language_needs_no_broadcast(folder):
+    configure(folder)
+    cached = memoize(name_day)
+    cached.invalidate()
+    cached()
+    before = count_broadcasts()
+    for count in (2, 3):
+        cached.invalidate()
+        assert (cached(), cached(), count) == ("Monday", "Monday", len(loads))
+    assert before == count_broadcasts()
+
+
+def job_s_set_serves_all_visitors_unless_the_value_may_be_translated(folder):
+    configure(folder, MIDDLEWARE=[LOCALE])
+    rate, unknown = memoize(float), memoize(name_day)
+    rate()
+    with translation.override("de"):
+        rate.set(1.79)
+        unknown.set("Montag")
+        assert ("Montag", 1) == (unknown(), len(loads))
+    with translation.override("fr"):
+        assert (1.79, "lundi") == (rate(), unknown())
+
+
+def own_scope_adds_to_the_tenant_and_the_language(folder):
+    configure(folder, make_key)
+    tier = threading.local()
+
+    def describe():
+        return connection.tenant, translation.get_language(), tier.name
+
+    cached = memoize(describe, scope=lambda: tier.name)
+    for connection.tenant, language, tier.name in product("ab", ("de", "fr"), "xy"):
+        with translation.override(language):
+            assert describe() == cached() == cached()
+    assert 8 == len(loads)
+
+
+def async_callers_have_the_tenant_of_the_orm_s_thread(folder):
+    configure(folder, make_key)
+    read_tenant = sync_to_async(lambda: connection.tenant)
+
+    @meshcache.memoize(name="one", identity="code")
+    async def one():
+        loads.append(1)
+        return await read_tenant()
+
+    @meshcache.memoize_many(name="many", identity="code")
+    async def many(keys):
+        loads.append(1)
+        return dict.fromkeys(keys, await read_tenant())
+
+    @async_to_sync
+    async def view(name):
+        assert [name, name, {1: name}] == [
+            await one(),
+            await one.apeek(),
+            await many([1]),
+        ]
+        assert not await cache.ahas_key("a")
+        await cache.aset("a", name)
+        await cache.aset_many({"b": name, "n": 1})
+        assert await cache.aadd("c", name)
+        assert name == await cache.aget("a") == await cache.aget_or_set("d", name)
+        assert {"b": name} == await cache.aget_many(["b"])
+        assert (2, True) == (await cache.aincr("n"), await cache.atouch("n"))
+
+    @async_to_sync
+    async def forget():
+        await cache.adelete("a")
+        await cache.adelete_many(["b", "c", "d"])
+
+    for name in "abab":
+        connection.tenant = name
+        view(name)
+        assert dict.fromkeys("abcd", name) == cache.get_many([*"abcd"])
+        forget()
+        assert {} == cache.get_many([*"abcd"])
+    assert 4 == len(loads)
+
+
+def async_methods_store_lazy_query_sets(folder):
+    configure(folder)
+    from django.contrib.contenttypes.models import ContentType
+
+    with connection.schema_editor() as editor:
+        editor.create_model(ContentType)
+    row, rows = ContentType.objects.create(model="tea"), ContentType.objects.all
+
+    @async_to_sync
+    async def view():
+        assert None is await cache.aset("a", rows())
+        assert await cache.aadd("b", rows())
+        assert [] == await cache.aset_many({"c": rows()})
+        await cache.aget_or_set("d", rows)
+
+    view()
+    ContentType.objects.all().delete()
+    assert [[row.pk]] * 4 == [[each.pk for each in cache.get(key)] for key in "abcd"]
+
+
+def async_refresh_closes_its_connection(folder):
+    configure(folder)
+    used = []
+
+    @sync_to_async
+    def query():
+        connection.ensure_connection()
+        used.append(connections["default"])
+        return len(used)
+
+    @meshcache.memoize(name="rate", identity="code", ttl=0.05, stale=600)
+    async def rate():
+        await asyncio.sleep(0.01)  # The request ends meanwhile.
+        return await query()
+
+    async def request():
+        async with ThreadSensitiveContext():
+            found = await rate()
+            await sync_to_async(connections.close_all)()
+        return found
+
+    async def serve():
+        async with asyncio.timeout(20):
+            while await request() < 3:  # noqa: ASYNC110 - each is a visitor
+                await asyncio.sleep(0.02)
+
+    asyncio.run(serve())
+    assert [None] * 3 == [each.connection for each in used[:3]]
+
+
+def key_function_may_call_a_memoized_function(folder):
+    hosts = []
+    find_tenant = meshcache.memoize(name="find", identity="code")(
+        lambda host: loads.append(host) or host.upper()
+    )
+    configure(folder, lambda key, *_: f"{find_tenant(hosts[-1])}:{key}")
+    greet = meshcache.memoize(name="greet", identity="code")(lambda: hosts[-1])
+    for host in "abab":
+        hosts.append(host)
+        assert host == greet()
+    assert ["a", "b"] == loads
+
+
+if __name__ == "__main__":
+    with isolated(), tempfile.TemporaryDirectory() as path:
+        globals()[sys.argv[1]](path)

@@ -1,0 +1,1 @@
+"""A site on django-tenants, which `test_django_tenants.py` runs."""
