@@ -27,6 +27,7 @@ from meshcache.testing import isolated
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
+CANCEL_GRACE = "meshcache.integrations.orm.sqlalchemy_connections._CANCEL_GRACE"
 DRIVERS = "psycopg", "psycopg2", "asyncpg"
 
 
@@ -348,7 +349,7 @@ def test_a_closing_loop_sends_the_remaining_invalidations(shop, driver, slow_hos
 def test_a_commit_cancelled_in_the_database_invalidates_after_it(
     server, shop, driver, until, monkeypatch
 ):
-    monkeypatch.setattr("meshcache.integrations.sqlalchemy._CANCEL_GRACE", 60)
+    monkeypatch.setattr(CANCEL_GRACE, 60)
     before, _ = shop.size(ID), shop.total()
 
     async def scenario():
@@ -371,7 +372,7 @@ def test_a_commit_cancelled_in_the_database_invalidates_after_it(
 def test_a_commit_that_the_database_never_answers_can_be_cancelled(
     server, shop, cache, until, monkeypatch
 ):
-    monkeypatch.setattr("meshcache.integrations.sqlalchemy._CANCEL_GRACE", 0.05)
+    monkeypatch.setattr(CANCEL_GRACE, 0.05)
     shop.size(ID)
 
     async def scenario():

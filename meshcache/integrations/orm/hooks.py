@@ -1,0 +1,52 @@
+"""Wraps the methods of an ORM: all of them, or none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import update_wrapper
+from typing import Any, NamedTuple, TypeAlias
+
+Method: TypeAlias = Callable[..., Any]
+
+
+class Hook(NamedTuple):
+    """A method of a class, and the function that returns its replacement."""
+
+    owner: type
+    name: str
+    wrap: Callable[[Method], Method]
+
+
+def install_hooks(hooks: Iterable[Hook]) -> None:
+    """Replace the methods.
+
+    Raises:
+        AttributeError: one is missing. Nothing has been changed then.
+    """
+    found = [(hook, getattr(hook.owner, hook.name)) for hook in hooks]
+    for hook, original in found:
+        setattr(hook.owner, hook.name, update_wrapper(hook.wrap(original), original))
+
+
+def require_names(owner: object, *names: str) -> None:
+    """Look up private attributes that the hooks will use.
+
+    Raises:
+        AttributeError: one is missing.
+    """
+    for name in names:
+        getattr(owner, name)
+
+
+def call_after(hook: Callable[[Any], object]) -> Callable[[Method], Method]:
+    """Return a `Hook.wrap` that passes the method's object to *hook* afterwards."""
+
+    def wrap(original: Method) -> Method:
+        def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+            result = original(self, *args, **kwargs)
+            hook(self)
+            return result
+
+        return call
+
+    return wrap

@@ -1,0 +1,250 @@
+"""Finds the rows that SQLAlchemy's statements change, for `arguments`.
+
+The mapper's events report those of a flush. Any other update or delete has known rows
+if it names their primary keys.
+"""
+
+from __future__ import annotations
+
+import inspect as python_inspect
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import dropwhile, takewhile
+from traceback import walk_stack
+from typing import Any, Final
+
+from sqlalchemy import BindParameter, Connection, Integer, Table, event, inspect
+from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm.session import _sessions
+from sqlalchemy.sql import operators
+
+from meshcache.integrations.orm.dependencies import Dependency
+from meshcache.integrations.orm.hooks import Hook, Method
+from meshcache.integrations.orm.sqlalchemy_connections import (
+    is_autocommit,
+    open_transaction,
+    report_rows,
+)
+from meshcache.integrations.orm.sqlalchemy_schema import (
+    add_metadata,
+    get_schema,
+    list_classes,
+    list_mappers,
+    list_tables,
+)
+from meshcache.integrations.orm.statements import normalize_table
+
+_ROW_WRITERS: Final = (
+    ["emit_insert_statements", "save_obj"],
+    ["emit_update_statements", "save_obj"],
+    ["emit_delete_statements", "delete_obj"],
+)
+"""The callers of a statement for whose rows the mapper sends events."""
+_MAX_ROWS: Final = 100
+"""The most rows of one update or delete that are read."""
+
+_listeners: Final[dict[str, Any]] = {}
+"""Those that have been added to the mappers."""
+
+
+def listen_to_rows() -> None:
+    """Add the listeners, unless a flush is running: its events would then raise."""
+    if _listeners:
+        return
+    sessions = filter(None, (each() for each in _sessions.valuerefs()))
+    if any(getattr(each, "_flushing", False) for each in sessions):
+        return
+    wanted = {
+        "before_update": _record_old_row,
+        "before_delete": _record_old_row,
+        "after_insert": _record_new_row,
+        "after_update": _record_updated_row,
+    }
+    _listeners.update(wanted)
+    for name, listener in wanted.items():
+        event.listen(Mapper, name, listener)
+
+
+def _record_old_row(mapper: Mapper[Any], connection: Connection, target: Any) -> None:
+    _record_row(mapper, connection, inspect(target).identity)
+
+
+def _record_new_row(mapper: Mapper[Any], connection: Connection, target: Any) -> None:
+    _record_row(mapper, connection, mapper.primary_key_from_instance(target))
+
+
+def _record_updated_row(
+    mapper: Mapper[Any], connection: Connection, target: Any
+) -> None:
+    if inspect(target).identity is None:
+        # It replaces a deleted object with the same key, which has had no event.
+        _record_row(mapper, connection, None)
+    else:
+        _record_new_row(mapper, connection, target)
+
+
+class _AttributeNeeded(BaseException):
+    """Passes any `except Exception` in the application's `arguments`."""
+
+
+class _BareRow:
+    """Stands for a row of which only some attributes are known."""
+
+    def __init__(self, attributes: dict[str, Any]) -> None:
+        self.__dict__ = attributes
+
+    def __getattribute__(self, name: str) -> Any:
+        attributes = object.__getattribute__(self, "__dict__")
+        if name not in attributes:
+            raise _AttributeNeeded
+        return attributes[name]
+
+
+def _imitate_row(
+    dependency: Dependency, mapper: Mapper[Any], identity: Any
+) -> _BareRow | None:
+    """Return a row with only its key, if `arguments` returns just that; or else None.
+
+    The database has an integer key exactly as it is given, so that saves a query.
+    """
+    columns, arguments = mapper.primary_key, dependency.arguments
+    is_exact = all(isinstance(column.type, Integer) for column in columns)
+    if not (is_exact and arguments and {*map(type, identity)} == {int}):
+        return None
+    with suppress(_AttributeNeeded, Exception):
+        names = (mapper.get_property_by_column(column).key for column in columns)
+        known = dict(zip(names, identity, strict=True))
+        # The first shows any other access, and the second has the row's true `type`.
+        row, typed = _BareRow(known), object.__new__(mapper.class_)
+        vars(typed).update(known)
+        if [*arguments(row)] == [*identity] == [*arguments(typed)]:
+            return row
+    return None
+
+
+def _record_row(
+    mapper: Mapper[Any],
+    connection: Connection,
+    identity: Any,
+    *,
+    may_be_absent: bool = False,
+) -> None:
+    """Record the calls that depend on a row, as the database has it now.
+
+    The flushed object may be outdated or expired, and may hold SQL expressions.
+    """
+
+    def read_rows(dependency: Dependency) -> Iterator[Any]:
+        if (bare := _imitate_row(dependency, mapper, identity)) is not None:
+            yield bare
+            return
+        with Session(connection, join_transaction_mode="rollback_only") as reader:
+            if (row := reader.get(mapper, identity)) is not None:
+                yield row
+
+    if is_autocommit(connection):  # Each statement invalidates all results.
+        return
+    transaction = open_transaction(connection)
+    for dependency in get_schema().list_narrowed(list_tables(mapper)):
+        calls = None
+        if identity is not None and issubclass(mapper.class_, list_classes(dependency)):
+            calls = transaction.find_calls(dependency, partial(read_rows, dependency))
+        transaction.add(dependency, calls if may_be_absent else calls or None)
+
+
+def _is_flushing() -> bool:
+    """Return whether the caller is a flush that sends events for its statement's rows.
+
+    SQLAlchemy does not mark those statements. One that is not recognised invalidates
+    the whole function, so a renamed internal costs only hits. Leading underscores are
+    dropped, since they differ between releases.
+    """
+    frames = (frame for frame, _ in walk_stack(python_inspect.currentframe()))
+
+    def is_in_orm(frame: Any) -> bool:
+        return bool(frame.f_globals.get("__name__", "").startswith("sqlalchemy.orm."))
+
+    inside = takewhile(is_in_orm, dropwhile(lambda each: not is_in_orm(each), frames))
+    return [each.f_code.co_name.lstrip("_") for each in inside][:2] in _ROW_WRITERS
+
+
+def _wrap_execute(execute: Method) -> Method:
+    def report_statement(
+        connection: Connection,
+        statement: Any,
+        parameters: Any,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        table: Any = getattr(statement, "table", None) if statement.is_dml else None
+        if getattr(table, "metadata", None) is None:
+            return execute(connection, statement, parameters, *args, **kwargs)
+        add_metadata(table.metadata)
+        if not get_schema().list_narrowed([normalize_table(table.name)]):
+            return execute(connection, statement, parameters, *args, **kwargs)
+        is_flushed = bool(_listeners) and _is_flushing()
+        rows = None if is_flushed else _find_rows(statement, parameters)
+        for mapper, key in rows or ():
+            _record_row(mapper, connection, key, may_be_absent=True)
+        report_rows(connection, is_reported=is_flushed or rows is not None)
+        try:
+            result = execute(connection, statement, parameters, *args, **kwargs)
+        finally:
+            report_rows(connection, is_reported=False)
+        for mapper, key in rows if rows and statement.is_update else ():
+            _record_row(mapper, connection, key, may_be_absent=True)
+        return result
+
+    return report_statement
+
+
+def _find_rows(
+    statement: Any, parameters: Sequence[Mapping[str, Any]]
+) -> list[tuple[Mapper[Any], tuple[Any]]] | None:
+    """Return the rows to which an update or delete is limited, if their keys stay."""
+    table: Table = statement.table._deannotate()  # noqa: SLF001
+    mappers = [each for each in list_mappers() if table in each.tables]
+    columns = [*table.primary_key]
+    if statement.is_insert or len(mappers) != 1 or len(columns) != 1:
+        return None
+    (mapper,), (column,) = mappers, columns
+    if [*mapper.primary_key] != columns or _may_change(statement, parameters, mapper):
+        return None
+    where = statement.whereclause
+    is_conjunction = getattr(where, "operator", None) is operators.and_
+    for condition in where.clauses if is_conjunction else [where]:
+        left, right = (
+            getattr(condition, "left", None),
+            getattr(condition, "right", None),
+        )
+        is_key = left is not None and left._deannotate() is column  # noqa: SLF001
+        if not is_key or not isinstance(right, BindParameter):
+            continue
+        keys = [
+            each.get(right.key, right.effective_value) for each in parameters or [{}]
+        ]
+        if condition.operator is operators.in_op:
+            keys = [key for listed in keys for key in listed or ()]
+        elif condition.operator is not operators.eq:
+            continue
+        if len(keys) <= _MAX_ROWS and None not in keys:
+            return [(mapper, (key,)) for key in keys]
+    return None
+
+
+def _may_change(
+    statement: Any, parameters: Sequence[Mapping[str, Any]], mapper: Mapper[Any]
+) -> bool:
+    """Return whether a statement may set the primary key."""
+    if not statement.is_update:
+        return False
+    values = getattr(statement, "_values", None) or {}
+    ordered = dict(getattr(statement, "_ordered_values", None) or ())
+    targets = (*values, *ordered, *(name for each in parameters for name in each))
+    column = mapper.primary_key[0]
+    names = {column.key, mapper.get_property_by_column(column).key}
+    return not targets or any(getattr(each, "key", each) in names for each in targets)
+
+
+HOOKS: Final = (Hook(Connection, "_execute_clauseelement", _wrap_execute),)

@@ -1,0 +1,381 @@
+"""Follows SQLAlchemy's sessions, whose objects a load can get in place of the rows.
+
+Such an object may be older than the load, or may have changes that are not flushed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from contextvars import ContextVar
+from threading import get_ident
+from typing import Any, Final, final
+from weakref import ref
+
+from sqlalchemy import Connection, inspect
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm.session import _sessions
+
+from meshcache.integrations.orm.changes import Transaction
+from meshcache.integrations.orm.hooks import Hook, Method, call_after
+from meshcache.integrations.orm.sqlalchemy_connections import (
+    STATE,
+    finish,
+    open_transaction,
+    record_load,
+)
+from meshcache.integrations.orm.sqlalchemy_rows import listen_to_rows
+from meshcache.integrations.orm.sqlalchemy_schema import (
+    dependencies,
+    get_schema,
+    list_mappers,
+    list_related_tables,
+    list_tables,
+)
+from meshcache.operations.commits import Repeat, Repeats, iter_writers, track_writer
+from meshcache.operations.readers import UNKNOWN_SNAPSHOT, take_snapshot
+from meshcache.operations.tables import EVERY_TABLE, Use, make_tag
+from meshcache.runtime.loading.chain import (
+    ActiveLoad,
+    add_detour,
+    await_commit,
+    detours,
+    discard_detour,
+    get_load,
+    iter_loads,
+)
+from meshcache.runtime.loading.held import ANY_TABLE, Commit
+
+MAX_INSPECTED: Final = 1000
+"""A session with more objects counts as having loaded every relationship."""
+
+
+@final
+class _Caller:
+    """One thread in one context. It is freed when that context has ended."""
+
+    def __init__(self) -> None:
+        self.thread = get_ident()
+
+
+_caller: Final[ContextVar[_Caller | None]] = ContextVar(
+    "meshcache_caller", default=None
+)
+
+
+@final
+class SessionState:
+    """A session's objects and its uncommitted changes. See `Writer`.
+
+    Attributes:
+        snapshot: none of its objects was loaded before this.
+        caller: who has used it last.
+        is_async: whether it belongs to a task, and so to that task's context.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = ref(session)
+        self._transactions: tuple[ref[Transaction], ...] = ()
+        self._repeats: Repeats | None = None  # For the connections that it takes later.
+        self._own: Transaction | None = None  # For loads beside unflushed changes.
+        self._seen: Commit | None = None  # For loads that can get those changes.
+        self._held: tuple[int, dict[str, set[str]]] = 0, {}
+        self.snapshot = UNKNOWN_SNAPSHOT
+        self.caller: ref[_Caller] | None = None
+        self.is_async = False
+
+    def _iter_transactions(self) -> Iterator[Transaction]:
+        for reference in self._transactions:
+            if (transaction := reference()) is not None:
+                yield transaction
+
+    def uses(self, transaction: Transaction) -> bool:
+        """Return whether *transaction* is that of one of its connections."""
+        return ref(transaction) in self._transactions
+
+    def add_connection(self, connection: Connection) -> None:
+        """Note a connection that its transaction uses."""
+        transaction = open_transaction(connection)
+        if not self.uses(transaction):
+            self._transactions += (ref(transaction),)
+            self.is_async = connection.dialect.is_async
+            for repeat, items in [*self._repeats.items()] if self._repeats else ():
+                transaction.defer(repeat, items)
+
+    def begin(self, session: Session) -> None:
+        """Note the start of its outermost transaction."""
+        self._transactions, self._repeats = (), None
+        if dependencies and not (self._keeps_objects(session)):
+            self.snapshot = take_snapshot()
+
+    @staticmethod
+    def _keeps_objects(session: Session) -> bool:
+        if not session.identity_map:
+            return False
+        states = session.identity_map.all_states()
+        return not session.expire_on_commit or not all(each.expired for each in states)
+
+    def end(self, *, committed: bool) -> None:
+        """Note the end of its outermost transaction."""
+        own, seen, self._own, self._seen = self._own, self._seen, None, None
+        if detours:
+            discard_detour(ref(self))
+        if own is None and seen is None:
+            return
+        # A session that is bound to a connection may leave the commit to that.
+        is_final = committed and not any(
+            t.has_writes for t in self._iter_transactions()
+        )
+        if seen is not None:
+            seen.end(committed=is_final)
+        if own is not None:
+            finish(own, lambda: None, commits=is_final)
+
+    # --- changes that are not flushed --------------------------------------------
+
+    def _has_unflushed(self) -> bool:
+        session = self._session()
+        return session is not None and bool(
+            session.identity_map.check_modified() or session._new or session._deleted  # noqa: SLF001
+        )
+
+    def _list_unflushed_tables(self) -> set[str]:
+        """Return the tables that its next flush may write."""
+        session = self._session()
+        if session is None or not self._has_unflushed():
+            return set()
+        if session.deleted:  # Which tables a delete cascades to is not known yet.
+            return {ANY_TABLE}
+        tables: set[str] = set()
+        for state in map(inspect, (*session.new, *session.dirty)):
+            tables |= list_tables(state.mapper)
+            for relationship in state.mapper.relationships:
+                if relationship.key in state.committed_state:
+                    if relationship.cascade.delete_orphan and state.has_identity:
+                        return {ANY_TABLE}
+                    tables |= _list_written_tables(relationship)
+        return tables
+
+    # --- what a load reads -------------------------------------------------------
+
+    def record_read(self, tables: Collection[str]) -> None:
+        """Note that the running load may get its objects from these tables."""
+        load = get_load()
+        if load is None or (session := self._session()) is None:
+            return
+        reached = self._find_held(session, load, tables)
+        if reached:
+            record_load(reached, self.snapshot)
+            for transaction in self._iter_transactions():
+                transaction.record_read(reached, self.snapshot)
+        # A flush counts by its statements.
+        is_flushing = getattr(session, "_flushing", False)
+        changed = () if is_flushing else self._list_unflushed_tables()
+        if ANY_TABLE in changed or not {*tables, *reached}.isdisjoint(changed):
+            # They may change again, or be discarded, without any statement.
+            self._seen = self._seen or Commit(may_hold=False)
+            await_commit(self._seen)
+
+    def record_lookup(self, tables: Collection[str]) -> None:
+        """Do `record_read` for a read that may need no query."""
+        record_load(tables, None)
+        self.record_read(tables)
+        for transaction in self._iter_transactions():
+            transaction.record_read(tables, None)
+
+    def _find_held(
+        self, session: Session, load: ActiveLoad, tables: Collection[str]
+    ) -> set[str]:
+        """Return the tables of the objects from before *load* that *tables* lead to."""
+        if self._held[0] != load.serial:
+            self._held = load.serial, _map_held_tables(session)
+        held = self._held[1]
+        reached = [table for table in tables if table in held]
+        for table in reached:
+            reached += held.get(table, set()).difference(reached)
+        return {*reached}
+
+    def record_changes(self) -> None:
+        """Have the running loads wait for its commit, if it has changes."""
+        for transaction in self._iter_transactions():
+            if transaction.has_writes:
+                transaction.join_commit()
+        if self._has_unflushed():
+            self._own = self._own or Transaction()
+            self._own.join_commit()
+
+    # --- as a writer -------------------------------------------------------------
+
+    def has_changes(self) -> bool:
+        """See `Writer`."""
+        return self._has_unflushed() or any(
+            each.has_writes for each in self._iter_transactions()
+        )
+
+    def may_block_others(self) -> bool:
+        """See `Writer`."""
+        return any(each.may_block_others() for each in self._iter_transactions())
+
+    def divert_hits(self) -> None:
+        """See `Writer`."""
+        if self._has_unflushed():
+            add_detour(ref(self, discard_detour))
+
+    def outdates(self, tags: set[int] | None) -> bool:
+        """See `Writer`."""
+        if any(each.outdates(tags) for each in self._iter_transactions()):
+            return True
+        if not dependencies or not self._has_unflushed():
+            return False
+        return tags is None or not tags.isdisjoint(self._list_outdated_tags())
+
+    def _list_outdated_tags(self) -> Iterator[int]:
+        tables, schema = self._list_unflushed_tables(), get_schema()
+        if ANY_TABLE in tables:
+            yield EVERY_TABLE
+            tables = {*schema.listed}
+        for table in tables:
+            yield make_tag(table, Use.TABLE)
+            yield from (each.function.whole for each in schema.listed.get(table, ()))
+
+    def defer(self, repeat: Repeat, items: Collection[Any] | None) -> None:
+        """See `Writer`."""
+        if (session := self._session()) is not None and session.in_transaction():
+            self._repeats = self._repeats or Repeats()
+            self._repeats.add(repeat, items)
+            for transaction in self._iter_transactions():
+                transaction.defer(repeat, items)
+
+
+def _list_written_tables(relationship: Any) -> set[str]:
+    """Return what a change of this relationship writes, besides its own row."""
+    is_own_column = relationship.direction.name == "MANYTOONE"
+    return set() if is_own_column else list_related_tables(relationship)
+
+
+def _map_held_tables(session: Session) -> dict[str, set[str]]:
+    """Return the tables of its objects, with those of their loaded relationships."""
+    loaded: dict[Any, set[str] | None] = {}
+    if len(session.identity_map) > MAX_INSPECTED:
+        loaded = {mapper: None for mapper in list_mappers() if mapper.configured}
+    else:
+        for state in session.identity_map.all_states():
+            if not state.expired:
+                loaded.setdefault(state.mapper, set()).update(state.dict)  # type: ignore[union-attr]
+    held: dict[str, set[str]] = {}
+    for mapper, names in loaded.items():
+        reached = list_tables(mapper)
+        for relationship in mapper.relationships:
+            if names is None or relationship.key in names:
+                reached |= list_related_tables(relationship)
+        for table in list_tables(mapper):
+            held.setdefault(table, set()).update(reached)
+    return held
+
+
+def _track_session(session: Session) -> SessionState:
+    state: SessionState | None = session.__dict__.get(STATE)
+    if state is None:
+        state = session.__dict__[STATE] = SessionState(session)
+    track_writer(state)
+    caller = _caller.get()
+    if caller is None or caller.thread != get_ident():
+        _caller.set(caller := _Caller())
+    state.caller = ref(caller)
+    return state
+
+
+def _iter_own_sessions() -> Iterator[SessionState]:
+    return (each for each in iter_writers() if isinstance(each, SessionState))
+
+
+def record_query(transaction: Transaction, tables: Collection[str]) -> None:
+    """Do `SessionState.record_read` for the sessions of a connection."""
+    for state in _iter_own_sessions():
+        if state.uses(transaction):
+            state.record_read(tables)
+
+
+def record_changes() -> None:
+    """Do `SessionState.record_changes`, since a load can read objects' attributes."""
+    if next(iter_loads(), None) is not None:
+        for state in _iter_own_sessions():
+            state.record_changes()
+
+
+def list_other_sessions() -> Iterable[SessionState]:
+    """Return the sessions that the caller may have got from another thread.
+
+    FastAPI opens a session in one context, and runs the endpoint in another. So each
+    session counts whose context has ended, and all do if the caller has used none.
+    """
+    caller = _caller.get()
+    has_own = caller is not None and caller.thread == get_ident()
+    sessions = filter(None, (each() for each in _sessions.valuerefs()))
+    states = filter(None, (each.__dict__.get(STATE) for each in sessions))
+    return [
+        state
+        for state in states
+        if not state.is_async and not (has_own and state.caller and state.caller())
+    ]
+
+
+# --- hooks ---------------------------------------------------------------------------
+
+
+def _after_begin(transaction: SessionTransaction) -> None:
+    state = _track_session(transaction.session)
+    if transaction.parent is None:
+        if dependencies:
+            listen_to_rows()
+        state.begin(transaction.session)
+
+
+def _wrap_connect(connect: Method) -> Method:
+    def follow_connect(transaction: Any, *args: Any, **kwargs: Any) -> Any:
+        state = _track_session(transaction.session)
+        connection = connect(transaction, *args, **kwargs)
+        state.add_connection(connection)
+        return connection
+
+    return follow_connect
+
+
+def _wrap_close(close: Method) -> Method:
+    def follow_close(transaction: Any, *args: Any, **kwargs: Any) -> Any:
+        state = transaction.session.__dict__.get(STATE)
+        committed = transaction._state.name == "COMMITTED"  # noqa: SLF001
+        try:
+            return close(transaction, *args, **kwargs)
+        finally:
+            if state is not None and transaction.parent is None:
+                state.end(committed=committed)
+
+    return follow_close
+
+
+def _wrap_attach(after_attach: Method) -> Method:
+    def follow_attach(session: Session, attached: Any, *args: Any) -> Any:
+        state = _track_session(session)
+        if attached.has_identity and not attached.expired:  # Another has loaded it.
+            state.snapshot = UNKNOWN_SNAPSHOT
+        return after_attach(session, attached, *args)
+
+    return follow_attach
+
+
+def _wrap_lookup(look_up: Method) -> Method:
+    def follow_lookup(session: Session, mapper: Any, *args: Any, **kwargs: Any) -> Any:
+        if get_load() is not None:
+            _track_session(session).record_lookup(list_tables(mapper))
+        return look_up(session, mapper, *args, **kwargs)
+
+    return follow_lookup
+
+
+HOOKS: Final = (
+    Hook(SessionTransaction, "__init__", call_after(_after_begin)),
+    Hook(SessionTransaction, "_connection_for_bind", _wrap_connect),
+    Hook(SessionTransaction, "close", _wrap_close),
+    Hook(Session, "_after_attach", _wrap_attach),
+    Hook(Session, "_identity_lookup", _wrap_lookup),
+)
