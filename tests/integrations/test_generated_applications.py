@@ -19,16 +19,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
 # The parts that the cache does not pass yet. To switch one on, delete its line.
 SWITCHED_OFF = {
-    "visits",
     "priming",
     "hundreds",
-    "unparsed",
-    "unlisted",
-    "undeclared",
-    "snapshots",
-    "held",
-    "updates",
-    "muted",
 }
 ORMS = "django", "sqlalchemy"
 SERVERS = {"postgresql": "postgres", "mariadb": "mariadbd"}
