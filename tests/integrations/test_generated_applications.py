@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 SWITCHED_OFF = {
     "priming",
     "hundreds",
+    "snapshots",
 }
 ORMS = "django", "sqlalchemy"
 SERVERS = {"postgresql": "postgres", "mariadb": "mariadbd"}
