@@ -103,7 +103,7 @@ def test_explain_names_no_backup_without_replicas_or_other_hosts(make_pair, make
     assert () == make_node(replicas=1).explain("cache", "key").replicas
 
 
-def test_a_host_that_is_left_alone_reports_no_missing_backups(make_pair, until):
+def test_a_host_that_is_left_alone_reports_that_it_has_no_backups(make_pair, until):
     def measure():
         return measure_unprotected(new.members(), new.reports())
 
@@ -112,7 +112,7 @@ def test_a_host_that_is_left_alone_reports_no_missing_backups(make_pair, until):
 
     old.stop()
 
-    until(lambda: measure() is None, 30)
+    until(lambda: measure() == 1, 30)
 
 
 def test_a_host_drops_the_backups_that_a_reload_turns_off(make_node, tmp_path, until):

@@ -14,13 +14,20 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
 from meshcache.placement.table import Table, find_moved
-from meshcache.runtime.metrics.calls import collect_slow_calls, describe_delays
+from meshcache.runtime.metrics.calls import (
+    collect_slow_calls,
+    describe_delays,
+    describe_omissions,
+)
 from meshcache.runtime.metrics.counters import TIERS
 from meshcache.runtime.metrics.figures import (
+    SESSIONS_NOTE,
     Counts,
     collect_host_counts,
     compute_figures,
+    is_counted,
     merge_counts,
+    shorten_name,
 )
 from meshcache.runtime.metrics.replication import (
     describe_unprotected,
@@ -30,6 +37,8 @@ from meshcache.runtime.metrics.replication import (
 
 RETENTION: Final = 600.0
 """Seconds of history on the page."""
+MAX_SILENCE: Final = 5.0
+"""Seconds after which a member's last report no longer counts as the present."""
 MAX_MOMENTS: Final = 1200
 MAX_MEMBERS: Final = 4096
 """With more members than this in the history, departed ones are dropped early."""
@@ -62,26 +71,33 @@ class _MemberHistory:
         self.member = member
         self.process = self.zone = ""
         self.is_observer = True
-        self.changes: list[tuple[float, str]] = [(now, member.state.name.lower())]
+        self.changes = [(min(member.epoch / 1e9, now), State.ALIVE.name.lower())]
+        self.reported_at = now
+        self.is_silent = False
         self.count: _Count | None = None
         self.rates: tuple[float, ...] = _ZEROS
         self.store: Mapping[str, int] = {}
         self.replication = read_progress({})
         self.moving: dict[str, str] = {}
 
-    def update_state(self, member: Member, now: float) -> None:
+    def update_state(self, member: Member, now: float, age: float) -> None:
+        """Record the state that *member* has been in for *age* seconds."""
         state = member.state.name.lower()
         if self.changes[-1][1] != state:
-            self.changes.append((now, state))
+            since = now - age
+            # The member's start is by its own clock, and we may have heard late.
+            self.changes = [(min(at, since), old) for at, old in self.changes]
+            self.changes.append((since, state))
         self.member = member
         self.is_observer &= not member.weight  # A node loses its weight as it leaves.
         # Keep one older change: it gives the state at the start of the window.
         while len(self.changes) > 1 and self.changes[1][0] < now - RETENTION:
             del self.changes[0]
 
-    def add_report(self, report: Mapping[str, Any]) -> None:
+    def add_report(self, report: Mapping[str, Any], now: float) -> None:
         """Compute rates from the difference to the previous report."""
         stats = report["stats"]
+        self.reported_at, self.is_silent = now, False
         self.process = report["process"]
         self.zone = report.get("environment", {}).get("zone", "")
         numbers = (*(stats["reads"][tier] for tier in TIERS), stats["loads"])
@@ -95,9 +111,14 @@ class _MemberHistory:
         self.replication = read_progress(stats)
         self.moving = {name: report[name] for name in ("arriving", "leaving")}
 
+    def miss_report(self, now: float) -> None:
+        """Zero the rates of a member that has not reported for a while."""
+        if now - self.reported_at > MAX_SILENCE:
+            self.rates, self.is_silent = _ZEROS, True
+
     def mark_departed(self) -> None:
         """Zero the rates of a member that has left or died."""
-        self.count, self.rates = None, _ZEROS
+        self.count, self.rates, self.is_silent = None, _ZEROS, False
         self.moving = {}
 
 
@@ -111,7 +132,10 @@ class MetricHistory:
         self._hot_keys: dict[tuple[str, str], dict[str, Any]] = {}
         self._caches: dict[bytes, Counts] = {}
         self._slow: list[dict[str, Any]] = []
+        self._omissions = ""
         self._delays: dict[str, str] = {}
+        self._warnings: list[str] = []
+        self._polled_at = 0.0
         self._backups: dict[str, object] | None = None
         self._reports: Reports = {}
         self._begun = False
@@ -120,7 +144,12 @@ class MetricHistory:
         self._shares: dict[NodeId, float] = {}
 
     def add(
-        self, now: float, members: Sequence[Member], table: Table, reports: Reports
+        self,
+        now: float,
+        members: Sequence[Member],
+        table: Table,
+        reports: Reports,
+        ages: Mapping[NodeId, float] | None = None,
     ) -> None:
         """Record the result of one poll of the cluster.
 
@@ -129,33 +158,11 @@ class MetricHistory:
             members: the members to show, in any state.
             table: the partition table.
             reports: the result of `Node.reports`.
+            ages: for how many seconds each member has been known in its state.
         """
         if table is not self._table:
-            moved = (
-                []
-                if self._table is None
-                else find_moved(self._table.host_ids, table.host_ids)
-            )
-            if moved:
-                self._moved = (round(now, 2), len(moved))
-            counts = Counter(table.owners)
-            self._shares = {
-                member.node_id: counts[place] / PARTITIONS
-                for place, member in enumerate(table.members)
-            }
-            self._table = table
-        here = set()
-        for member in members:
-            here.add((member.node_id, member.epoch))
-            seen = self._seen.setdefault(
-                (member.node_id, member.epoch), _MemberHistory(member, now)
-            )
-            seen.update_state(member, now)
-            if member.state > State.SUSPECT:
-                seen.mark_departed()
-            elif member.node_id in reports:
-                seen.add_report(reports[member.node_id])
-        self._drop_departed(now, here)
+            self._update_table(now, table)
+        self._update_members(now, members, reports, ages or {})
         if self._begun:
             columns = zip(_ZEROS, *(s.rates for s in self._seen.values()), strict=True)
             self._moments.append((round(now, 2), *(round(sum(c), 1) for c in columns)))
@@ -171,9 +178,45 @@ class MetricHistory:
         self._caches = {host_id: known[host_id] for host_id in host_ids & known.keys()}
         slow = collect_slow_calls(reports.values())
         self._delays = describe_delays(slow, host_ids)
-        # Waits for a load are usual, so they come last.
-        slow.sort(key=lambda call: call["waited_for"] == "load")
-        self._slow = slow[:MAX_SLOW_CALLS]
+        self._slow = [c | {"at": now - c["age"]} for c in slow[:MAX_SLOW_CALLS]]
+        self._omissions = describe_omissions(reports.values(), len(self._slow))
+        self._warnings = _list_warnings(reports)
+        self._polled_at = now
+
+    def _update_table(self, now: float, table: Table) -> None:
+        old, self._table = self._table, table
+        if old is not None and (moved := find_moved(old.host_ids, table.host_ids)):
+            # After a pause of this process, the time of the move is unknown.
+            is_recent = now - self._polled_at <= MAX_SILENCE
+            self._moved = (round(now, 2), len(moved)) if is_recent else None
+        counts = Counter(table.owners)
+        self._shares = {
+            member.node_id: counts[place] / PARTITIONS
+            for place, member in enumerate(table.members)
+        }
+
+    def _update_members(
+        self,
+        now: float,
+        members: Sequence[Member],
+        reports: Reports,
+        ages: Mapping[NodeId, float],
+    ) -> None:
+        for member in members:
+            seen = self._seen.setdefault(
+                (member.node_id, member.epoch), _MemberHistory(member, now)
+            )
+            age = ages.get(member.node_id, 0.0)
+            if member.state is State.DEAD:  # Others know better if we were paused.
+                age = max(age, _find_death_age(member, reports))
+            seen.update_state(member, now, age)
+            if member.state > State.SUSPECT:
+                seen.mark_departed()
+            elif member.node_id in reports:
+                seen.add_report(reports[member.node_id], now)
+            else:
+                seen.miss_report(now)
+        self._drop_departed(now, {(m.node_id, m.epoch) for m in members})
 
     def _update_backups(self, members: Sequence[Member], reports: Reports) -> None:
         """Judge the backups as `status` does, but let a member miss one poll."""
@@ -181,7 +224,8 @@ class MetricHistory:
         share = measure_unprotected(alive, {**self._reports, **reports})
         self._reports, self._backups = reports, None
         if share is not None:
-            self._backups = {"complete": not share, "text": describe_unprotected(share)}
+            text = describe_unprotected(share, members)
+            self._backups = {"share": share, "text": text}
 
     def _drop_departed(self, now: float, known: set[tuple[NodeId, int]]) -> None:
         """Drop members that departed before the window."""
@@ -190,7 +234,7 @@ class MetricHistory:
                 continue
             if seen.changes[-1][1] not in _GONE:
                 # It was replaced or removed between two polls.
-                seen.changes.append((now, "dead"))
+                seen.changes.append((self._polled_at, "dead"))
                 seen.mark_departed()
             too_many = len(self._seen) > MAX_MEMBERS
             if too_many or seen.changes[-1][0] < now - RETENTION:
@@ -234,22 +278,34 @@ class MetricHistory:
             owner = table.owner(hot["partition"])
             hot["owner"] = None if owner is None else owner.node_id.hex()
             hot["reads"] = round(hot["reads"], 1)
+            hot["cache"] = shorten_name(hot["cache"])
             if not names:
                 del hot["key"]
-        counts = merge_counts(self._caches.values())
         return {
+            "polled": self._polled_at,
             "counted": COUNTED,
             "keep": RETENTION,
             "members": members,
             "moments": [moment for moment in self._moments if moment[0] > after],
             "hottest": hottest,
-            "caches": compute_figures({k: used for k, used in counts.items() if used}),
+            "has_more_keys": len(self._hot_keys) > len(hottest),
+            "caches": self._format_caches(),
             "slow": self._slow,
+            "omissions": self._omissions,
+            "warnings": self._warnings,
             "delays": self._delays,
             "backups": self._backups,
             "moved": self._moved,
             "table": _encode_owners(table, epoch),
         }
+
+    def _format_caches(self) -> dict[str, dict[str, Any]]:
+        counts = merge_counts(self._caches.values())
+        caches = compute_figures({name: used for name, used in counts.items() if used})
+        for name, row in caches.items():
+            if uncounted := [key for key in row if not is_counted(name, key)]:
+                row.update(dict.fromkeys(uncounted), note=SESSIONS_NOTE)
+        return caches
 
     def _format_member(self, seen: _MemberHistory) -> dict[str, Any]:
         member = seen.member
@@ -262,6 +318,7 @@ class MetricHistory:
             "home": member.host_id.hex(),
             "role": "node" if member.weight else "client",
             "state": seen.changes[-1][1],
+            "is_silent": seen.is_silent,
             "started": member.epoch // 1_000_000_000,
             "changes": [(round(at, 2), state) for at, state in seen.changes],
             "share": self._shares.get(member.node_id, 0.0),
@@ -273,6 +330,22 @@ class MetricHistory:
             "replication": seen.replication,
             **seen.moving,
         }
+
+
+def _find_death_age(member: Member, reports: Reports) -> float:
+    """Return the seconds since the first of the reporting members knew of a death."""
+    deaths = (r.get("environment", {}).get("deaths", {}) for r in reports.values())
+    return max((each.get(member.node_id.hex(), 0.0) for each in deaths), default=0.0)
+
+
+def _list_warnings(reports: Reports) -> list[str]:
+    """Return a sentence about each host that runs, but is not serving everyone."""
+    found: set[str] = set()
+    for report in reports.values():
+        facts = report.get("environment", {})
+        found.update(facts.get("withdrawn", {}).values())
+        found.update(f"a member cannot reach {t}" for t in facts.get("unreachable", ()))
+    return sorted(found)
 
 
 def _encode_owners(table: Table, known: str) -> dict[str, Any]:

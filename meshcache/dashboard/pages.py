@@ -21,7 +21,7 @@ from urllib.parse import parse_qs
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.config.address import parse
-from meshcache.dashboard.history import RETENTION, MetricHistory
+from meshcache.dashboard.history import MAX_SILENCE, RETENTION, MetricHistory
 from meshcache.errors import NodeClosed
 from meshcache.logs import Logger
 from meshcache.nodes import Node, NodeState
@@ -180,6 +180,7 @@ class Watch:
         self._stop = Event()
         self._history = MetricHistory()
         self._cluster = ""
+        self._patience = MAX_SILENCE
 
     def get_view(self, after: float, epoch: str, *, names: bool) -> dict[str, Any]:
         """Return the data for the page; see `MetricHistory.since`."""
@@ -187,9 +188,15 @@ class Watch:
             self._last_request = monotonic()
             if not self._running and not self._stop.is_set():
                 self._running = True
+                self._history = MetricHistory()  # Nobody has watched since its end.
                 start_thread("dashboard", self._run)
             shown = self._history.since(after, epoch, names=names)
-        return shown | {"cluster": self._cluster, "now": time_ns() / 1e9}
+        now = time_ns() / 1e9
+        return shown | {
+            "cluster": self._cluster,
+            "now": now,
+            "patience": self._patience,
+        }
 
     def stop(self) -> None:
         """Stop polling."""
@@ -199,6 +206,8 @@ class Watch:
         try:
             node = self._node()
             self._cluster = node.config.cluster
+            # A silent member delays a poll. If one is later still, the page says so.
+            self._patience = MAX_SILENCE + node.config.request_timeout
             while not self._should_stop():
                 began = monotonic()
                 # Polling starts a new node, as any other use does.
@@ -219,8 +228,10 @@ class Watch:
             m for m in node.members() if not (self._hide_self and m.node_id == me)
         ]
         table, now = node.table(), time_ns() / 1e9
+        runtime = node._require_runtime()  # noqa: SLF001 - not a stable name
+        ages = {m.node_id: runtime.measure_state_age(m) for m in members}
         with self._lock:
-            self._history.add(now, members, table, reports)
+            self._history.add(now, members, table, reports, ages)
 
     def _should_stop(self) -> bool:
         with self._lock:

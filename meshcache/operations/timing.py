@@ -25,9 +25,10 @@ from meshcache.redaction import redact_hash
 from meshcache.runtime.metrics.calls import SLOW_SECONDS, SlowCall
 from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.remote_leases import abbreviate_id, find_holder
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.wire import requests as kinds
-from meshcache.wire.messages import Verb
+from meshcache.wire.messages import LoadLease, Verb
 
 NOTABLE_SECONDS: Final = 0.002
 """A shorter step is added to the call's time, but is not examined."""
@@ -134,7 +135,7 @@ class CallTimer:
             if type(answer) is GeneratorType:
                 return self._time_replies(parts, answer)
             if seconds >= NOTABLE_SECONDS:
-                self._charge_request(parts, seconds)
+                self._charge_request(parts, answer and answer[0], seconds)
         return answer
 
     def _time_replies(
@@ -146,7 +147,7 @@ class CallTimer:
             seconds = perf_counter() - began
             self._seconds += seconds
             if seconds >= NOTABLE_SECONDS:
-                self._charge_request([part], seconds)
+                self._charge_request([part], reply, seconds)
             yield reply
 
     def _add_other(self, step: object, outcome: object, seconds: float) -> None:
@@ -181,8 +182,12 @@ class CallTimer:
         self._waits[wait] = self._waits.get(wait, 0.0) + seconds
         self._last = wait
 
-    def _charge_request(self, parts: Sequence[PeerRequest], seconds: float) -> None:
+    def _charge_request(
+        self, parts: Sequence[PeerRequest], reply: Any, seconds: float
+    ) -> None:
         wait = self._blame_request(parts, seconds)
+        if wait[0] == "load":
+            wait = self._blame_loader(reply[0][3] if reply else None)
         self._charge(wait, seconds)
         if wait[0] == "owner" and all(part.is_answered for part in parts):
             self._last = None  # It has answered, so it is not the cause of a retry.
@@ -223,7 +228,18 @@ class CallTimer:
         }
         if isinstance(step, ops.Awaited):
             return causes.get(type(step))
+        if isinstance(lease := getattr(step, "lease", None), LoadLease):
+            store, me = self._runtime.store, self._runtime.me.node_id
+            hashed = cast("Any", step).hashed
+            return self._blame_loader(find_holder(store, lease, hashed, me))
         return "load", self._runtime.me.host_id
+
+    def _blame_loader(self, holder: int | None) -> Wait:
+        """Return a wait for the load of a member, which may run on any host."""
+        for member in self._runtime.members():
+            if abbreviate_id(member.node_id) == holder:
+                return "load", member.host_id
+        return self._last if self._last and self._last[0] == "load" else ("load", None)
 
     def _blame_delay(self, delay: float) -> Wait | None:
         if isinstance(delay, ChosenDelay):

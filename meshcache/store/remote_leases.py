@@ -36,8 +36,20 @@ def record_holder(  # noqa: PLR0917
     """
     if lease.has_row:
         rows, at = store.rows[hashed >> store.shift], lease.row * ROW_WORDS
-        rows[at + Row.CALLER] = _member(caller)
+        rows[at + Row.CALLER] = abbreviate_id(caller)
         rows[at + Row.REQUEST] = _request(route, number)
+
+
+def find_holder(store: Store, lease: LoadLease, hashed: int, me: bytes) -> int | None:
+    """Return the `abbreviate_id` of the member that has a lease, or has just ended it.
+
+    The node *me* stands for any caller on this host. It is None if the row has a new
+    lease. This takes no lock, so the result is only good for a report.
+    """
+    rows, at = store.rows[hashed >> store.shift], lease.row * ROW_WORDS
+    if 0 <= at < len(rows) and rows[at + Row.TOKEN] in {lease.token, 0}:
+        return rows[at + Row.CALLER] or abbreviate_id(me)
+    return None
 
 
 def expire_lease(store: Store, lease: LoadLease, hashed: int) -> None:
@@ -52,7 +64,7 @@ def expire_lease(store: Store, lease: LoadLease, hashed: int) -> None:
 
 def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[LoadLease, int]]:
     """Yield the leases of a member, each with its key's hash."""
-    for lease, hashed, _ in _find(store, Row.CALLER, _member(caller)):
+    for lease, hashed, _ in _find(store, Row.CALLER, abbreviate_id(caller)):
         yield lease, hashed
 
 
@@ -98,8 +110,9 @@ def _find(store: Store, word: int, value: int) -> Iterator[tuple[LoadLease, int,
                 yield LoadLease(row, token, 0), hashed, rows[at + Row.HOLDER]
 
 
-def _member(caller: bytes) -> int:
-    return int.from_bytes(caller[:8], "little")
+def abbreviate_id(node_id: bytes) -> int:
+    """Return the word by which a lease names a member."""
+    return int.from_bytes(node_id[:8], "little")
 
 
 def _request(route: Hashable, number: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import contextmanager
 from threading import Thread
 
@@ -10,6 +11,8 @@ import pytest
 from meshcache.config.address import Address
 from meshcache.dashboard.pages import Pages, Watch
 from meshcache.dashboard.server import Server
+
+CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 
 
 @contextmanager
@@ -25,6 +28,17 @@ def serving(node, **options):
             watch.stop()
             server.shutdown()
             thread.join()
+
+
+@pytest.fixture(scope="module")
+def browser():
+    playwright = pytest.importorskip("playwright.sync_api")
+    if CHROMIUM is None:
+        pytest.skip("no browser on this machine: apt-get install chromium")
+    with playwright.sync_playwright() as run:
+        chromium = run.chromium.launch(executable_path=CHROMIUM)
+        yield chromium
+        chromium.close()
 
 
 @pytest.fixture

@@ -2,33 +2,23 @@
 
 from __future__ import annotations
 
-import shutil
+import socket
+from threading import Thread
 
 import pytest
 
+from meshcache.dashboard.asgi import Dashboard
 from meshcache.runtime.metrics.calls import SlowCall
 
 playwright = pytest.importorskip("playwright.sync_api")
 
 pytestmark = pytest.mark.slow
 
-CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
-
 RECORD_STATUS_LINES = """
     window.said = new Set();
     const note = () => said.add(document.querySelector("#news")?.textContent);
     new MutationObserver(note).observe(document, { subtree: true, childList: true });
 """
-
-
-@pytest.fixture(scope="module")
-def browser():
-    if CHROMIUM is None:
-        pytest.skip("no browser on this machine: apt-get install chromium")
-    with playwright.sync_playwright() as run:
-        chromium = run.chromium.launch(executable_path=CHROMIUM)
-        yield chromium
-        chromium.close()
 
 
 @pytest.fixture
@@ -82,10 +72,10 @@ def test_the_page_works_with_the_keyboard(open_page, until):
 
     page.keyboard.press("t")
     assert "dark" == page.evaluate("document.documentElement.dataset.theme")
-    page.keyboard.press("p")
+    page.keyboard.press("P")
     assert "true" == page.get_attribute("#pause", "aria-pressed")
+    assert page.inner_text("#news").startswith("Paused. These figures are from")
 
-    page.focus("#reads")
     page.keyboard.press("ArrowLeft")
     assert 1 == page.locator("#reads .cross").count()
     page.keyboard.press("Escape")
@@ -108,20 +98,6 @@ def test_the_status_names_the_host_of_dead_workers(open_page):
     }""")
 
     assert "; 2 members on web-7 died in the last minute" in status
-
-
-@pytest.mark.release
-def test_the_status_says_whether_the_backups_are_complete(
-    browser, serve, make_standing
-):
-    host = {"host_lane": False, "replicas": 1}
-    first, second = make_standing(host, host)
-    with serve(first) as url, browser.new_page() as page:
-        page.goto(url)
-        news = playwright.expect(page.locator("#news"))
-        news.to_contain_text("every partition has a complete backup", timeout=30_000)
-        second.stop()
-        news.to_contain_text("100.0% of the partitions lack", timeout=30_000)
 
 
 def test_the_page_fits_a_phone(open_page):
@@ -181,3 +157,76 @@ def test_changes_and_slow_calls_fit_a_phone_with_a_long_name(open_page, pair):
     assert "kept others waiting" in page.inner_text("#news")
     assert cache.name in page.inner_text("#slow")
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_a_selected_hash_stays_selected_while_calls_arrive(open_page, pair, name):
+    def add_call(digest, seconds):
+        call = SlowCall(seconds, "read", name, digest, "local", None, None)
+        pair[0].cache(name).region.bind().calls.add_slow(call)
+        playwright.expect(page.locator("#slow code").first).to_have_text(digest)
+
+    page = open_page()
+    add_call("6406c514bc877d32", 0.2)
+    page.locator("#slow code").first.dblclick()
+    add_call("00000000000000aa", 0.3)
+
+    assert "6406c514bc877d32" == page.evaluate("getSelection().toString()").strip()
+
+
+def test_a_tap_on_the_chart_selects_a_time_until_a_tap_elsewhere(open_page, until):
+    page = open_page(viewport={"width": 360, "height": 740}, has_touch=True)
+    until(lambda: page.evaluate("state.moments.length") > 2)
+
+    page.tap("#reads", position={"x": 60, "y": 60})
+    polled = page.evaluate("state.polled")
+    page.wait_for_selector("#reads .cross", state="attached")
+    until(lambda: page.evaluate("state.polled") > polled)
+
+    assert 1 == page.locator("#reads .cross").count()
+    assert "s ago" in page.inner_text("#tiles")
+    page.tap("#cluster")
+    assert 0 == page.locator("#reads .cross").count()
+
+
+def test_long_names_that_differ_at_their_ends_look_different(open_page, pair, name):
+    for end in "ab":
+        pair[0].cache(name + "x" * 200 + end).get(1)
+    page = open_page(viewport={"width": 360, "height": 740})
+
+    names = page.locator("#caches td:first-child div", has_text=name)
+    playwright.expect(names).to_have_count(2)
+    assert 2 == len({*names.all_inner_texts()})
+    assert names.evaluate_all("all => all.every(e => e.scrollHeight <= e.clientHeight)")
+
+
+def test_only_hosts_that_run_together_are_numbered(open_page):
+    labels = open_page().evaluate("""() => {
+        const show = (...homes) => {
+            state.members = homes.map(home => ({ ...members[0], host: "web-b", home }));
+            return groupHosts().map(host => host.label);
+        };
+        const members = state.members;
+        const labels = [show("1"), show("2"), show("2", "3"), show("3")];
+        state.members = members;
+        return labels;
+    }""")
+
+    assert [["web-b"], ["web-b"], ["web-b · 1", "web-b · 2"], ["web-b"]] == labels
+
+
+def test_an_address_with_a_password_shows_the_data(browser, full_solo):
+    uvicorn = pytest.importorskip("uvicorn")
+    app = Dashboard(lambda: full_solo, token="tea")
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
+    thread = Thread(target=server.run, args=([listener],))
+    thread.start()
+    try:
+        with browser.new_page() as page:
+            page.goto(f"http://user:tea@127.0.0.1:{port}/")
+            playwright.expect(page.locator("#news")).to_have_text("1 member on 1 host")
+    finally:
+        app._pages._watch.stop()
+        server.should_exit = True
+        thread.join()

@@ -16,7 +16,7 @@ NOTHING = dict.fromkeys(("near", "host", "peer", "fill", "local", "miss"), 0)
 
 def member(number, store=1, state=State.ALIVE):
     node_id = NodeId(bytes([number]) * 16)
-    return Member(node_id, 10**18, 0, state, f"h:{number}", "h:0", "vm", 64, store)
+    return Member(node_id, 50 * 10**9, 0, state, f"h:{number}", "h:0", "vm", 64, store)
 
 
 def told(member, at=0.0, reads=0, loads=0, hottest=()):
@@ -66,6 +66,52 @@ def test_a_member_that_misses_a_report_keeps_its_rates(table):
     assert [50, 50, 50] == [moment[1] for moment in all_of(history)["moments"]]
 
 
+def test_a_member_that_stays_silent_has_no_rates(table):
+    history = MetricHistory()
+    history.add(100.0, [ANN], table, told(ANN))
+    history.add(101.0, [ANN], table, told(ANN, 1.0, reads=50))
+    history.add(107.0, [ANN], table, {})
+
+    assert [50, 0] == [moment[1] for moment in all_of(history)["moments"]]
+    assert all_of(history)["members"][0]["is_silent"]
+
+
+@pytest.mark.parametrize(("own", "others"), [(120, 0), (1, 120)])
+def test_a_death_is_dated_by_the_member_that_knew_first(table, own, others):
+    history, reports = MetricHistory(), told(ANN)
+    reports[ANN.node_id]["environment"] = {"deaths": {BOB.node_id.hex(): others}}
+    members = [ANN, BOB._replace(state=State.DEAD)]
+
+    history.add(200.0, members, table, reports, {BOB.node_id: own})
+
+    assert [(50, "alive"), (80, "dead")] == all_of(history)["members"][1]["changes"]
+
+
+def test_a_move_during_a_pause_of_the_dashboard_gets_no_time(table):
+    history = MetricHistory()
+    history.add(100.0, [ANN, BOB], table, {})
+    history.add(200.0, [ANN], Placement().update([ANN]), {})
+
+    assert all_of(history)["moved"] is None
+
+
+def test_sessions_show_no_figure_that_only_their_cache_counts(table):
+    history, reports = MetricHistory(), told(ANN)
+    reports[ANN.node_id]["caches"] = {"(sessions)": {"entries": 7}}
+    history.add(100.0, [ANN], table, reports)
+
+    row = all_of(history)["caches"]["(sessions)"]
+    assert (7, 0, None) == (row["entries"], row["evictions"], row["misses"])
+
+
+def test_a_host_that_cannot_be_reached_is_a_warning(table):
+    history, reports = MetricHistory(), told(ANN)
+    reports[ANN.node_id]["environment"] = {"unreachable": ["web-2"]}
+    history.add(100.0, [ANN], table, reports)
+
+    assert ["a member cannot reach web-2"] == all_of(history)["warnings"]
+
+
 def test_a_page_receives_only_new_data(table):
     history = MetricHistory()
     for second in range(5):
@@ -88,7 +134,7 @@ def test_member_states_are_kept_for_the_displayed_period(table):
     rows = all_of(history)["members"]
 
     assert ["alive", "dead"] == [row["state"] for row in rows]
-    assert [(100.0, "alive"), (101.0, "suspect"), (102.0, "dead")] == rows[1]["changes"]
+    assert [(50.0, "alive"), (101.0, "suspect"), (102.0, "dead")] == rows[1]["changes"]
 
     history.add(103.0, [ANN], table, {})
     assert 2 == len(all_of(history)["members"])
@@ -167,4 +213,4 @@ def test_backups_are_complete_only_while_every_host_says_so(table):
     assert all_of(history)["backups"] is None
     assert "25.0% of the partitions lack a complete backup" == poll(0, 4096)["text"]
     polls = poll(0, 0), poll(0), poll(0)
-    assert [True, True, False] == [each["complete"] for each in polls]
+    assert [0, 0, 0.5] == [each["share"] for each in polls]

@@ -71,7 +71,7 @@ def test_content_security_policy_allows_only_the_page_and_its_data(pages):
     assert rules.startswith("default-src 'none'; connect-src 'self'; ")
     assert "unsafe" not in rules
     assert not re.search(rb"(src|href)=\"(?!data:)", answer.body)
-    assert len(answer.body) < 40_000
+    assert len(answer.body) < 50_000
 
 
 def ask_mounted(runner, dashboard, authorization=b"", path="/cache/"):

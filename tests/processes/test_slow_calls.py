@@ -160,8 +160,10 @@ def test_a_wait_for_a_handover_is_logged(pair, name, do, monkeypatch):
     assert_logged(cache, key, "set", "handover", owner.me)
 
 
-@pytest.mark.release_unless(spot=["alone"], do=["sync"])
-def test_a_wait_for_a_load_is_logged_but_not_the_load_itself(spot, do):
+@pytest.mark.parametrize("side", ["writer", "reader"])
+@pytest.mark.release_unless(do=["sync"])
+def test_a_wait_for_a_load_is_logged_with_the_loader_s_host(spot, do, side):
+    loader = getattr(spot, side)
     cache, started = spot.cache(), threading.Event()
     key = find_key(cache, spot.owner.me)
 
@@ -170,13 +172,15 @@ def test_a_wait_for_a_load_is_logged_but_not_the_load_itself(spot, do):
         time.sleep(PAUSE)
 
     before = spot.writer.stats()["slow"]["load"]
-    loading = threading.Thread(target=cache.get_or_load, args=(key, load))
+    loading = threading.Thread(
+        target=loader.cache(cache.name).get_or_load, args=(key, load)
+    )
     loading.start()
     started.wait(10)
     do(cache, "get_or_load", key, int)
     loading.join()
 
-    assert_logged(cache, key, "load", "load", spot.owner.me)
+    assert_logged(cache, key, "load", "load", loader.me)
     assert before + 1 == spot.writer.stats()["slow"]["load"]
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 from contextlib import suppress
+from heapq import nsmallest
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from meshcache import native
 from meshcache.clock import application_time_ns
@@ -13,9 +14,13 @@ from meshcache.config import Config
 from meshcache.config.capacity import DefaultSize
 from meshcache.forks import delay_forks
 from meshcache.host.memory import read_free_memory
+from meshcache.model import State
+from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tags import list_requested_tags
 from meshcache.transport.identity import create_compiled_context
 from meshcache.transport.keys import ClusterKey
+
+MAX_DEATHS: Final = 64
 
 
 def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
@@ -44,6 +49,13 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
         "tags": list_requested_tags(store),
         "time": application_time_ns() / 1e9,
     }
+
+
+def list_deaths(runtime: Runtime) -> dict[str, float]:
+    """Return the seconds since the latest deaths that a node knows of, by node id."""
+    dead = (member for member in runtime.members() if member.state is State.DEAD)
+    ages = ((runtime.measure_state_age(m), m.node_id.hex()) for m in dead)
+    return {node_id: round(age, 1) for age, node_id in nsmallest(MAX_DEATHS, ages)}
 
 
 def lacks_openssl(config: Config) -> bool:

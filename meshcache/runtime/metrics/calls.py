@@ -63,7 +63,10 @@ class SlowCounters(Counters):
 
 
 class SlowCall(NamedTuple):
-    """An entry of the slow log. *waited_for* is a field of `SlowCounters`."""
+    """An entry of the slow log. *waited_for* is a field of `SlowCounters`.
+
+    The *host* of a wait for a load is the one on which the loader ran.
+    """
 
     seconds: float
     operation: str
@@ -144,11 +147,20 @@ def collect_slow_calls(reports: Iterable[Mapping[str, Any]]) -> list[dict[str, A
         if shortages := read_shortages(report):
             by_host.setdefault(report["environment"]["host_id"], []).extend(shortages)
     for call in calls:
-        # A wait for a load names the key's owner, but the loader may run anywhere.
-        is_load = call["waited_for"] == "load"
-        shortages = [] if is_load else by_host.get(call["host_id"], [])
+        shortages = by_host.get(call["host_id"], [])
         call["short_of_cpu"] = explain_wait(shortages, call["age"], call["seconds"])
     return sorted(calls, key=lambda call: call["age"])
+
+
+def describe_omissions(reports: Iterable[Mapping[str, Any]], shown: int) -> str:
+    """Return a sentence if members have had more slow calls than are *shown*."""
+    total = sum(sum(each["stats"].get("slow", {}).values()) for each in reports)
+    if total <= shown:
+        return ""
+    return (
+        f"Showing {shown:,} of {total:,} slow calls, newest first. A process keeps its "
+        f"last {MAX_SLOW_CALLS} for each cause."
+    )
 
 
 def describe_delays(

@@ -13,8 +13,8 @@ from typing import Any, Final, TypeAlias
 
 from meshcache.counters import Counters, counter, gauge
 from meshcache.hashing import split_region
-from meshcache.host.counters import NAME_BYTES
 from meshcache.model import Member, NodeId
+from meshcache.store.accounts import SESSIONS, Usage, fit_name, hash_name
 
 Counts: TypeAlias = Mapping[str, Mapping[str, int]]
 """Raw counts by the name of their cache or function. Zeros may be left out."""
@@ -26,6 +26,8 @@ COLUMNS: Final = (
     *("writes", "deletes", "invalidations", "unanswered"),
 )
 """The raw counts in a row of the host's file. Releases share it, and it is full."""
+
+SESSIONS_NOTE: Final = "their reads and writes count in the cache that has them"
 
 
 @dataclass(slots=True, repr=False, eq=False)
@@ -62,8 +64,13 @@ class CacheFigures(Counters):
 
 def shorten_name(region: str) -> str:
     """Return `cache` or `cache|function`: no version, and cut as the store cuts it."""
-    cut = region.encode()[:NAME_BYTES].decode(errors="ignore").rstrip("\ufffd")
-    return "|".join(filter(None, split_region(cut)[:2]))
+    name = region.encode(errors="replace")
+    return "|".join(filter(None, split_region(fit_name(name, hash_name(name)))[:2]))
+
+
+def is_counted(name: str, figure: str) -> bool:
+    """Return whether a row has this figure. Only the store tells sessions apart."""
+    return name != SESSIONS or figure in Usage._fields
 
 
 def merge_counts(parts: Iterable[Counts]) -> Counts:

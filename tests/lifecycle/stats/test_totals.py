@@ -63,6 +63,20 @@ def test_a_long_name_has_one_row(full_solo):
     assert (1, 1) == (row["loads"], row["entries"])
 
 
+@pytest.mark.parametrize("length", [126, 127, 128, 300])
+def test_names_that_differ_only_at_their_ends_have_their_own_rows(solo, name, length):
+    start = name.ljust(length, "x")
+    for count, end in enumerate("ab", 1):
+        function = solo.cache(name).memoize(name=start + end)(abs)
+        for key in range(count):
+            solo.cache(start + end).get_or_load(key, int)
+            function(key)
+
+    rows = [row for n, row in solo.host_stats()["caches"].items() if f"{name}x" in n]
+    found = sorted((row["loads"], row["entries"]) for row in rows)
+    assert [(1, 1), (1, 1), (2, 2), (2, 2)] == found
+
+
 @pytest.mark.slow
 def test_totals_survive_restarts_and_need_no_running_node(node, cluster, tmp_path):
     cache = node.cache("c")

@@ -95,7 +95,8 @@ def test_a_slow_call_shows_what_the_awaited_host_measured_then(kernel):
     calls = collect_slow_calls(json.loads(json.dumps(reports)))
 
     causes = [each["short_of_cpu"] for each in calls]
-    assert [None, "queued for a CPU", "at its limit", None, None, None] == causes
+    limit = "at its limit"
+    assert [None, "queued for a CPU", limit, None, limit, None] == causes
     delays = describe_delays(calls, [b"\7", b"\x08"])
     assert "short of CPU during 2 of them" in delays["07"]
     assert "CPU" not in delays["08"]
