@@ -77,6 +77,7 @@ class Machine:
         self.boot_id = centre.folder / f"boot{number}"
         self.is_on = False
         self.has_met_another = False
+        self.observer: Observer | None = None
 
     def power_on(self, *, is_listed: bool = True) -> None:
         """Boot with empty memory. The name server lists it if it *is_listed*."""
@@ -89,7 +90,16 @@ class Machine:
         self.centre.network.plug([self.number])
         self.centre.publish(self.address, is_listed=is_listed)
 
+    def end_observer(self, *, is_killed: bool = False) -> None:
+        observer, self.observer = self.observer, None
+        if observer is not None and is_killed:
+            observer.kill()
+        elif observer is not None:
+            observer.signal(signal.SIGTERM)
+            observer.process.wait(PATIENCE)
+
     def power_off(self) -> None:
+        self.end_observer()
         self.is_on = False
         self.centre.network.unplug([self.number])
         self.centre.publish(self.address, is_listed=False)
@@ -191,14 +201,34 @@ class Job(Process):
         return json.loads(Path(f"{self.stem}.out").read_text())
 
 
-class TaskWorker(Process):
+class Command(Process):
+    """A command of meshcache, such as `status`."""
+
+    def __init__(self, line: str, *arguments: Any) -> None:
+        self._line = line
+        super().__init__(*arguments)
+
     def build_arguments(self):
-        options = "--without-gossip", "--without-mingle", "--without-heartbeat"
-        return ["celery", "--app", "day_tasks", "worker", "--concurrency=1", *options]
+        return ["day_tools", *self._line.split()]
+
+
+class Daemon(Process):
+    """A process that takes no requests, and shows by a file that it has started."""
 
     def is_healthy(self) -> bool:
         self.check_running()
         return Path(f"{self.stem}.healthy").exists()
+
+
+class Observer(Daemon):
+    def build_arguments(self):
+        return ["day_tools", "observe"]
+
+
+class TaskWorker(Daemon):
+    def build_arguments(self):
+        options = "--without-gossip", "--without-mingle", "--without-heartbeat"
+        return ["celery", "--app", "day_tasks", "worker", "--concurrency=1", *options]
 
 
 class WebServer(Process):

@@ -25,9 +25,12 @@ from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from tests.days.machines import (
+    PATIENCE,
+    Command,
     DataCentre,
     Job,
     Machine,
+    Observer,
     PageError,
     Process,
     TaskWorker,
@@ -38,6 +41,8 @@ from tests.days.visitors import Balancer, Record, Visitor, do_servers_agree
 
 GRACE_SECONDS = 40
 QUIET_SECONDS = 15
+MAINTENANCE_SECONDS = 70
+COMMANDS = "status", "caches", "clean"
 
 Item = TypeVar("Item")
 
@@ -155,6 +160,7 @@ class Site:
             self.servers.remove(server)
             if is_silent:
                 self.centre.network.unplug([server.machine.number])
+                server.machine.end_observer(is_killed=True)
             server.kill()
 
     def retire(self, server: Process) -> None:
@@ -198,6 +204,12 @@ class Site:
         answers = job.collect_answers()
         self.record.add_cache_times("job", *answers)
         return answers
+
+    def run_commands(self, machine: Machine) -> None:
+        """Run each of `COMMANDS`. They may fail, as when no host is running."""
+        for line in COMMANDS:
+            settings = self.build_settings(machine)
+            Command(line, machine, self.config.package, settings).process.wait(PATIENCE)
 
     def run_task(self, calls) -> list[dict]:
         result = self.centre.folder / f"task{next(self.centre.serials)}"
@@ -266,6 +278,7 @@ class Operator:
             self._editor.audit(server.call)
 
     def _change(self, way: str, *configs: Config) -> None:
+        self.unwatch()  # They would keep the old settings.
         self._refill()
         self._last_change = way, [self._site.config, *configs]
         for config in configs:
@@ -362,6 +375,42 @@ class Operator:
         self._site.stop(*(servers := list(self._site.servers)))
         self._editor.remove_some(partial(self._site.run_job, servers[0].machine))
         self._site.start_again(*servers)
+        self._check_edits()
+
+    def watch(self) -> None:
+        """Start an observer beside each web server. It outlasts that server's stops."""
+        site = self._site
+        machines = [server.machine for server in site.web_servers]
+        for machine in machines:
+            if machine.observer is None:
+                settings = site.build_settings(machine)
+                machine.observer = Observer(machine, site.config.package, settings)
+        for machine in machines:
+            wait_until(machine.observer.is_healthy, "an observer")
+
+    def unwatch(self) -> None:
+        """Stop the observers."""
+        for machine in self._centre.machines:
+            machine.end_observer()
+
+    def commands(self, host: int = 0) -> None:
+        """Look at the cluster with commands on a host."""
+        self._site.run_commands(self._pick(host).machine)
+
+    def maintenance(self, seconds: int = MAINTENANCE_SECONDS) -> None:
+        """Stop all servers for *seconds*, in which a job and commands run."""
+        site = self._site
+        self._refill()
+        is_one_host, machine = site.is_one_host, self._pick(0).machine
+        site.stop(*(servers := list(site.servers)))
+        end = time.monotonic() + seconds
+        if is_one_host:
+            self._editor.remove_some(partial(site.run_job, machine))
+        else:  # A job cannot reach the stopped hosts of a cluster, so it only reads.
+            site.run_job(machine, [("read_prices", "probe", ["a0"])])
+        site.run_commands(machine)
+        time.sleep(max(0.0, end - time.monotonic()))
+        site.start_again(*servers)
         self._check_edits()
 
     def task(self) -> None:

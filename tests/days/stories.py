@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 OPERATIONS_PER_DAY = 4
 CHANCE_OF_QUIET = 0.15
+QUIET_STEPS = "rest", "idle"
 
 
 @dataclass(frozen=True)
@@ -229,14 +230,33 @@ class _Author:
             self.has_secret = True
 
 
+def add_bystanders(steps: list[Step], chance: random.Random) -> tuple[Step, ...]:
+    """Let observers and commands come and go between *steps*, and add long stops."""
+    story: list[Step] = []
+    is_watched = has_paused = False
+    for step in steps:
+        if not story or story[-1].name not in QUIET_STEPS:  # Its step needs the quiet.
+            if chance.random() < (0.2 if is_watched else 0.35):
+                story.append(Step("unwatch" if is_watched else "watch"))
+                is_watched = not is_watched
+            if chance.random() < 0.15:
+                story.append(Step("commands", (chance.randrange(3),)))
+            if not has_paused and chance.random() < (0.3 if is_watched else 0.05):
+                story.append(Step("maintenance"))
+                has_paused = True
+        story.append(step)
+    return tuple(story)
+
+
 def generate_story(seed: int) -> Story:
     """Return the same story for the same seed."""
     chance = random.Random(seed)
     author = _Author(setup := generate_setup(chance), chance)
     if setup.release == "previous":
         author.add_operation("upgrade")
-    quiet = "rest", "idle"
-    while sum(step.name not in quiet for step in author.steps) < OPERATIONS_PER_DAY:
+    while (
+        sum(step.name not in QUIET_STEPS for step in author.steps) < OPERATIONS_PER_DAY
+    ):
         weights = author.weigh_operations()
         author.add_operation(*chance.choices(list(weights), list(weights.values())))
-    return Story(add_timing(setup, chance), tuple(author.steps))
+    return Story(add_timing(setup, chance), add_bystanders(author.steps, chance))

@@ -14,7 +14,7 @@ from tests.releases.test_upgrade import install_cached
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-SAMPLE = [18, 36, 41]
+SAMPLE = [18, 35, 36]
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,15 @@ def test_a_staggered_restart_of_a_slow_application_harms_no_visitor():
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(400)
+def test_backups_outlast_a_maintenance_beside_observers():
+    story = "platform=machines hosts=2 replicas=1; watch; maintenance; rest; crash 0"
+
+    assert 0 == run_days("--story", story)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("seeds", ["1-15", "16-30"])
 def test_many_days_harm_no_visitor(seeds, pytestconfig):
     previous = install_cached(PREVIOUS_RELEASE, pytestconfig)
