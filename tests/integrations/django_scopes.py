@@ -13,7 +13,9 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.cache import cache
 from django.db import connection, connections
-from django.test import override_settings
+from django.http import HttpResponse
+from django.middleware.locale import LocaleMiddleware
+from django.test import RequestFactory, override_settings
 from django.utils import timezone, translation
 
 import meshcache
@@ -31,6 +33,7 @@ def configure(folder, key_function=None, **more):
         CACHES={"default": backend | {"KEY_FUNCTION": key_function}},
         DATABASES={"default": database},
         INSTALLED_APPS=["django.contrib.contenttypes"],
+        ROOT_URLCONF="django.conf.urls.i18n",
         USE_TZ=True,
         **more,
     )
@@ -82,6 +85,19 @@ def language_is_seen_after_django_has_replaced_its_local(folder):
         for language in ("de", "fr"):
             with translation.override(language):
                 assert name_day() == cached()
+
+
+def language_code_of_an_ignored_request_counts(folder):
+    configure(folder, MIDDLEWARE=[LOCALE])
+    view = meshcache.memoize(name="view", identity="code", ignore="request")(
+        lambda request: HttpResponse(request.LANGUAGE_CODE).content
+    )
+    site = LocaleMiddleware(lambda request: HttpResponse(view(request)))
+    for language in ("de", "fr", "de"):
+        request = RequestFactory().get("/", HTTP_ACCEPT_LANGUAGE=language)
+        assert not hasattr(request, "LANGUAGE_CODE")
+        assert language == site(request).content.decode()
+    assert 2 == view.cache_info().misses
 
 
 def all_results_vary_if_the_locals_cannot_be_found(folder):

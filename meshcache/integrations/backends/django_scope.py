@@ -86,13 +86,6 @@ def _name_zone(zone: tzinfo | None) -> object:
     return getattr(zone, "key", None) or repr(zone)
 
 
-def _read_zone() -> object:
-    name = _name_zone(timezone.get_current_timezone())
-    if type(name) is Unreadable:
-        raise TypeError("the time zone has no name")
-    return name
-
-
 @final
 class _WatchedLocal:
     """Stands for a local of Django, and notes each read of its value in a load."""
@@ -124,7 +117,7 @@ class _WatchedLocal:
 _get_parts: Final = vars(_WatchedLocal)["_parts"].__get__
 
 _language: Final = ScopeReader("language", get_language)
-_zone: Final = ScopeReader("time zone", _read_zone)
+_zone: Final = ScopeReader("time zone", timezone.get_current_timezone)
 _LOCALS: Final[tuple[tuple[Any, ScopeReader, Callable[[Any], object]], ...]] = (
     (trans_real, _language, _name_language),
     (timezone, _zone, _name_zone),
@@ -136,6 +129,33 @@ def _watch_locals() -> None:
     for module, reader, name in _LOCALS:
         if type(local := module._active) is not _WatchedLocal:  # noqa: SLF001
             module._active = _WatchedLocal(local, reader, name)  # noqa: SLF001
+
+
+def _read_local(module: Any, name: Callable[[Any], object]) -> object:
+    """Return the name of the active value, more quickly than Django's functions."""
+    local = module._active  # noqa: SLF001
+    if type(local) is _WatchedLocal:
+        local = _get_parts(local)[0]
+    return name(getattr(local, "value", None))
+
+
+@final
+class _WatchedLanguageCode:
+    """Notes each read of the `request.LANGUAGE_CODE` that `LocaleMiddleware` sets."""
+
+    def __get__(self, request: object, owner: type | None = None) -> object:
+        if request is None or "LANGUAGE_CODE" not in vars(request):
+            raise AttributeError("LANGUAGE_CODE")
+        code = vars(request)["LANGUAGE_CODE"]
+        record_scope((_language, code))
+        return code
+
+    def __set__(self, request: object, code: object) -> None:
+        vars(request)["LANGUAGE_CODE"] = code
+
+    def __delete__(self, request: object) -> None:
+        if vars(request).pop("LANGUAGE_CODE", UNSET) is UNSET:
+            raise AttributeError("LANGUAGE_CODE")
 
 
 def _has_local(module: ModuleType) -> bool:
@@ -171,6 +191,8 @@ def _follow_settings(setting: str = "CACHES", **_: Any) -> None:
     has_locale = any(n.endswith("LocaleMiddleware") for n in settings.MIDDLEWARE or ())
     read_earlier = partial(_read_earlier_scope, len(functions))
     framework.read_earlier = read_earlier if has_locale else None
+    if has_locale:
+        import_string("django.http.HttpRequest").LANGUAGE_CODE = _WatchedLanguageCode()
 
 
 def install() -> None:
@@ -181,6 +203,8 @@ def install() -> None:
     if use_own_thread not in async_hooks:
         async_hooks.append(use_own_thread)
     if all(_has_local(module) for module, _, _ in _LOCALS):
+        for module, reader, name in _LOCALS:
+            reader.read_value = partial(_read_local, module, name)
         framework.watch = _watch_locals
         _watch_locals()
     else:

@@ -7,6 +7,7 @@ tell each other about a reader by its name (`memoized.scopes`).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, final
 from weakref import WeakValueDictionary, ref
 
@@ -42,9 +43,21 @@ class ScopeReader:
         read: returns the caller's value.
         usual: the few values that a site has unless a request chooses others.
         in_thread: calls a function for a task, in the thread that has the value.
+
+    Attributes:
+        read_value: returns that value as `simplify_value` does, or `Unreadable`. It
+            raises `KeyRefused` for a value without a stable encoding.
     """
 
-    __slots__ = ("__weakref__", "_namesakes", "in_thread", "name", "read", "usual")
+    __slots__ = (
+        "__weakref__",
+        "_namesakes",
+        "in_thread",
+        "name",
+        "read",
+        "read_value",
+        "usual",
+    )
 
     def __init__(
         self,
@@ -55,6 +68,7 @@ class ScopeReader:
     ) -> None:
         self.name: Final = name
         self.read: Final = read
+        self.read_value: Callable[[], object] = partial(_read_value, read)
         self.usual = usual
         self.in_thread: Final = in_thread
         self._namesakes = find_namesakes(name)
@@ -63,22 +77,18 @@ class ScopeReader:
     def __reduce__(self) -> tuple[Any, ...]:
         return ScopeReader, (self.name, self.read, self.usual, self.in_thread)
 
-    def read_value(self) -> object:
-        """Return the caller's value as `simplify_value` does, or `Unreadable`.
-
-        Raises:
-            KeyRefused: the value has no stable encoding.
-        """
-        try:
-            value = self.read()
-        except Exception as error:
-            if is_interrupt(error):
-                raise
-            return Unreadable(type(error).__name__)
-        return value if type(value) in _PLAIN_TYPES else encode_key(value)
-
 
 ScopeValue: TypeAlias = tuple[ScopeReader, object]
+
+
+def _read_value(read: Callable[[], object]) -> object:
+    try:
+        value = read()
+    except Exception as error:
+        if is_interrupt(error):
+            raise
+        return Unreadable(type(error).__name__)
+    return value if type(value) in _PLAIN_TYPES else encode_key(value)
 
 
 def simplify_value(value: object) -> object:
