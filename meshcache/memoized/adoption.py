@@ -5,7 +5,8 @@ what its own loads adopt. A lost record costs loads, but no wrong result (`scope
 
 Two kinds of result were stored without anybody watching what they depend on: those from
 `set`, and those of 0.12. So whoever adds a scope to the record removes all results.
-That is not needed for a new function, whose first result moves to its right key.
+That is not needed for a new function, whose first result can then move to its right key
+(`operations.loads.moves`).
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from meshcache.memoized.aliases.record import MAX_ATTEMPTS, Record
 from meshcache.memoized.scopes import Scope, Scopes, framework
 from meshcache.model import UNSET
 from meshcache.operations.invalidations import clear
+from meshcache.operations.loads.moves import Place
 from meshcache.operations.loads.single import (
-    LoadResult,
     RefreshDiscarded,
     ScopesChanged,
 )
@@ -196,36 +197,35 @@ class ScopeCheck:
     Args:
         adoption: the function's.
         scope: the one in the key.
-        store_again: stores a result in the scopes that its function has by then, if the
-            given check still holds once it has the lease.
+        locate: returns the place of a load's result in the scopes that its function has
+            by then, if it certainly belongs there.
+        may_restart: whether the call runs in `Adoption.load`.
     """
 
-    __slots__ = ("_adopted", "_adoption", "_scope", "_store_again", "_versions")
+    __slots__ = ("_adopted", "_adoption", "_locate", "_may_restart", "_scope")
 
     def __init__(
         self,
         adoption: Adoption,
         scope: Scope | None,
-        store_again: Callable[[LoadResult, Callable[[], bool]], Steps[None]]
-        | None = None,
+        locate: Callable[[Runtime, ActiveLoad], Steps[Place | None]] | None = None,
+        *,
+        may_restart: bool = False,
     ) -> None:
         self._adoption = adoption
         self._scope = scope
-        self._store_again = store_again
+        self._locate = locate
+        self._may_restart = may_restart
         self._adopted = adoption.scopes.adopted
-        self._versions: tuple[Any, int, int] | None = None
 
-    def watch(self, active: ActiveLoad, runtime: Runtime | None = None) -> None:
+    def watch(self, active: ActiveLoad) -> None:
         """Have a load that is about to run ask this check when it ends."""
         adoption = self._adoption
         if adoption.scopes.is_for_everyone or active.scopes is None:
             active.scopes = None
             return
         framework.prepare_load(active.scopes)
-        active.has_scopes = self._check
-        if runtime is not None:
-            shared, adoption.has_loaded = runtime.store.shared, True
-            self._versions = shared, shared.tag_version, shared.clear_version
+        active.has_scopes, adoption.has_loaded = self._check, True
 
     def _check(self, read: Collection[ScopeValue]) -> bool:
         if self._adoption.scopes.check(self._scope, read):
@@ -237,38 +237,21 @@ class ScopeCheck:
         )
         return False
 
-    def announce(self, runtime: Runtime) -> Steps[None]:
-        """Tell the cluster of the scopes that the load has added."""
-        if self._adoption.has_news:
-            yield from self._adoption.share(runtime)
-
     def is_outdated(self, runtime: Runtime) -> Steps[bool]:
         """Return whether the cluster knows of a scope that the key lacks."""
+        if not self._may_restart:
+            return False
         yield from self._adoption.share(runtime)
         return self._adoption.scopes.adopted != self._adopted
 
-    def keep(self, runtime: Runtime, loaded: LoadResult) -> Steps[None]:
-        """Store a result whose key has lacked a scope, if it is certainly current.
-
-        The lease of its right key begins too late to notice an invalidation. But each
-        invalidation of a new function is broadcast, so this host has seen it.
-        """
-        if self._store_again is None or self._versions is None:
-            return
+    def relocate(self, runtime: Runtime, active: ActiveLoad) -> Steps[Place | None]:
+        """Tell the cluster what a load has adopted; return where its result belongs."""
         adoption = self._adoption
-        has_adopted = adoption.scopes.adopted != self._adopted
-        if not has_adopted or not (yield from adoption.aliases.is_new(runtime)):
-            return
-        shared, tag_version, clear_version = self._versions
-
-        def is_current() -> bool:
-            return (
-                runtime.store.shared is shared
-                and not shared.tags.covers(tag_version, loaded.active.tag_hashes)
-                and not shared.covers_key(clear_version, adoption.region.prefix)
-            )
-
-        yield from self._store_again(loaded, is_current)
+        if adoption.has_news:  # Before the lease ends, as its waiters will look there.
+            yield from adoption.share(runtime)
+        if self._locate is None or adoption.scopes.adopted == self._adopted:
+            return None
+        return (yield from self._locate(runtime, active))
 
 
 def has_read_only(

@@ -19,8 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
 # The parts that the cache does not pass yet. To switch one on, delete its line.
 SWITCHED_OFF = {
-    "priming",
-    "hundreds",
     "snapshots",
 }
 ORMS = "django", "sqlalchemy"

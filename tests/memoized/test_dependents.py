@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from enum import IntEnum
-from functools import wraps
+from functools import partial, wraps
 from itertools import product
 from threading import current_thread
 from time import monotonic, sleep
@@ -18,7 +18,6 @@ import pytest
 import meshcache
 from meshcache import MISSING
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.families import MAX_CALLS
 from meshcache.hashing import key_hash
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
 from meshcache.operations import invalidations
@@ -176,15 +175,31 @@ def test_untracked_reads_do_not_count(inner):
     assert MISSING is outer.peek()
 
 
-@pytest.mark.parametrize("count", [MAX_CALLS, MAX_CALLS + 1, 2 * MAX_TAGS])
-def test_result_of_many_calls_depends_on_the_whole_function(inner, count):
+@pytest.mark.parametrize("count", [1000, MAX_TAGS, 2 * MAX_TAGS])
+def test_result_depends_on_a_whole_function_only_if_its_tags_are_full(inner, count):
     report = memoize(lambda: sum(map(inner, range(count))), "report")
     assert 0 == report() == report.peek()
 
     inner.invalidate(-1)
-    assert (report.peek() is MISSING) == (count > MAX_CALLS)
+    assert (report.peek() is MISSING) == (count > 1000)
     report(), inner.invalidate(7)
     assert MISSING is report.peek()
+
+
+def test_later_large_batches_have_small_entries_which_few_edits_end():
+    loads, define = [], partial(meshcache.memoize_many, identity="code")
+    prices = define(name="prices")(lambda keys: dict.fromkeys(keys, 1))
+    cards = define(name="cards")(lambda keys: loads.append(len(keys)) or prices(keys))
+    cards(range(300))
+    cards(range(300, 600))
+    loads.clear()
+
+    prices.invalidate(-1)
+    cards(range(600))
+    prices.invalidate(300)
+    cards(range(600))
+
+    assert [128] == loads
 
 
 def test_result_of_many_functions_is_stored_and_invalidated():
