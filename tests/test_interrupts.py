@@ -166,7 +166,7 @@ def list_taken(node):
         "a refresh": runtime.background._in_flight,
         "a detached write": runtime.detached._writes,
         "a batch of tags": runtime.tag_batches._newest,
-        "a load's scope": current_chain(),
+        "a running load": current_chain(),
     }
     return [name for name, is_taken in taken.items() if is_taken]
 

@@ -168,7 +168,7 @@ class WriteMethod(NamedTuple):
 
     Attributes:
         covers: the methods and commands that it uses to write.
-        scope: "key", "keys", the "tag" or "pattern" of a group, or the whole "cache".
+        extent: "key", "keys", the "tag" or "pattern" of a group, or the whole "cache".
         is_queued: whether the outbox delivers it after a failure.
     """
 
@@ -176,22 +176,22 @@ class WriteMethod(NamedTuple):
     covers: tuple[str, ...]
     shapes: tuple[str, ...]
     effect: Effect
-    scope: str = "key"
+    extent: str = "key"
     is_queued: bool = False
 
     @property
     def is_bulk(self) -> bool:
-        return self.scope not in {"key", "keys"}
+        return self.extent not in {"key", "keys"}
 
 
 WRITES: dict[str, WriteMethod] = {}
 STORES, REPLACES, REMOVES, EDITS, KEEPS = Effect
 
 
-def write(name, shapes, effect, scope="key", *, queued=False, covers=()):
+def write(name, shapes, effect, extent="key", *, queued=False, covers=()):
     def register(run):
         covered = covers or (name.partition("(")[0],)
-        WRITES[name] = WriteMethod(run, covered, tuple(shapes), effect, scope, queued)
+        WRITES[name] = WriteMethod(run, covered, tuple(shapes), effect, extent, queued)
 
     return register
 
@@ -339,7 +339,7 @@ async def _(api, t):
 # --- gateways --------------------------------------------------------------------
 
 
-def command(line, shapes, effect, scope="key", *, queued=False, done=""):
+def command(line, shapes, effect, extent="key", *, queued=False, done=""):
     """Register a command. Given *done*, any reply that starts otherwise is a refusal.
 
     In *line*, K is the key, V its value, N the value's length and P the pattern.
@@ -352,7 +352,7 @@ def command(line, shapes, effect, scope="key", *, queued=False, done=""):
         f"{name}({arguments[:16]})" if name in WRITES else name,
         shapes,
         effect,
-        scope,
+        extent,
         queued=queued,
     )
     async def _(api, t):

@@ -36,7 +36,7 @@ from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.purge import purge
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 
 MERGE_SECONDS: Final = 20.0
 """Entries that are not copied within this time are lost."""
@@ -104,15 +104,15 @@ class _Merge:
         if self._owned or undelivered:
             yield from purge(store, range(PARTITIONS), self._is_stale, _read_clock)
             store.invalidate_near(range(PARTITIONS))
-        keys = [record.name for record in undelivered if record.scope is Scope.KEY]
+        keys = [record.name for record in undelivered if record.extent is Extent.KEY]
         if entries and not self._theirs.outbox.must_discard:
             yield from self._copy_entries(set(keys))
         if keys:
             yield from outbox.queue_keys(keys, _read_clock())
         for record in undelivered:
-            if record.scope is Scope.PARTITIONS:
+            if record.extent is Extent.PARTITIONS:
                 yield from outbox.queue_partitions(record.numbers, _read_clock())
-            elif record.scope is not Scope.KEY:
+            elif record.extent is not Extent.KEY:
                 yield from outbox.log([record], monotonic(), Progress.PENDING)
 
     def _read_undelivered(self) -> Iterator[Invalidation]:

@@ -52,18 +52,20 @@ WEIGHTS = {
     "save": 3,
     "find_saved": 3,
 }
-SCOPE_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.1, "cache": 0.1}
+EXTENT_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.1, "cache": 0.1}
 SHAPED_SHARE = 0.35
 """The share of the bursts that use counters, locks or a gateway."""
 
 
 def choose_write(rng, shape):
     kinds = list_writes(shape)
-    return rng.choices(kinds, [SCOPE_WEIGHTS[WRITES[k].scope] for k in kinds])[0]
+    return rng.choices(kinds, [EXTENT_WEIGHTS[WRITES[k].extent] for k in kinds])[0]
 
 
 def list_keys(kind, key):
-    has_many = WRITES[kind].scope == "keys" if kind in WRITES else kind.endswith("many")
+    has_many = (
+        WRITES[kind].extent == "keys" if kind in WRITES else kind.endswith("many")
+    )
     return [key + TAGS * index for index in range(6 if has_many else 1)]
 
 

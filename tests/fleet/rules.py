@@ -195,9 +195,11 @@ def index_writes(history: History) -> dict[tuple[str, object], list[Call]]:
                 continue
             done = replace(call, outcome="ok") if is_done else call
             group = f"{call.cache}{call.keys[0] % TAGS}"
-            scopes = {"cache": ["all"], "tag": [f"tag {group}"], "pattern": [group]}
-            for scope in scopes.get(write.scope, [(call.cache, k) for k in call.keys]):
-                writes[CACHES.get(call.cache, call.cache), scope].append(done)
+            extents = {"cache": ["all"], "tag": [f"tag {group}"], "pattern": [group]}
+            for extent in extents.get(
+                write.extent, [(call.cache, k) for k in call.keys]
+            ):
+                writes[CACHES.get(call.cache, call.cache), extent].append(done)
     return writes
 
 
@@ -210,11 +212,11 @@ def list_later_writes(writes, read: Call, value: Value, source) -> Iterator[Call
         (source.left or source.end) if source else value.loaded_at,
         f"{read.cache}{value.key % TAGS}",
     )
-    scopes = [f"tag {group}"]  # Nothing else reaches a result that is made from it.
+    extents = [f"tag {group}"]  # Nothing else reaches a result that is made from it.
     if read.kind != "nested":
-        scopes += [(read.cache, value.key), group, "all"]
-    for scope in () if made is None else scopes:
-        calls = writes.get((CACHES.get(read.cache, read.cache), scope), [])
+        extents += [(read.cache, value.key), group, "all"]
+    for extent in () if made is None else extents:
+        calls = writes.get((CACHES.get(read.cache, read.cache), extent), [])
         first, last = (bisect(calls, t, key=get_start) for t in (made, read.start))
         for write in calls[first:last]:
             is_its_edit = value.is_edited and WRITES[write.kind].effect is Effect.EDITS
@@ -470,7 +472,7 @@ def check_progress(history: History) -> Violations:
     pauses, stuck = list_outages(history, "paused"), list_outages(history, "stuck")
     for call in history.calls:
         seconds = find_last_moment(history, call) - call.start
-        is_pattern = call.kind in WRITES and WRITES[call.kind].scope == "pattern"
+        is_pattern = call.kind in WRITES and WRITES[call.kind].extent == "pattern"
         bound = PATTERN_SECONDS if is_pattern else CALL_SECONDS
         # It is three calls. A stuck owner stays alive, so each can wait for its Python.
         if call.kind == "nested" and any(overlaps(each, call) for each in stuck):

@@ -32,7 +32,7 @@ from meshcache.transport.channel import Channel, create_channel
 from meshcache.wire import messages as m
 from meshcache.wire import requests as r
 from meshcache.wire.frames import FrameCodec
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 from tests.native.office import Office
 
 EPOCH = STORE = 7
@@ -158,8 +158,8 @@ def seeds() -> list[bytes]:
     failure = Failure("KeyError", "message", "traceback", b"")
     wrapped = Envelope(b"\1", keep_ms=5, tags=(5,), flags=1).wrap()
     records = [
-        Invalidation(9, Scope.TAGS, b"", (5, 6)),
-        Invalidation(0, Scope.CACHE, b"d"),
+        Invalidation(9, Extent.TAGS, b"", (5, 6)),
+        Invalidation(0, Extent.CACHE, b"d"),
     ]
     bodies = [
         (r.FAIL, [encode_failure(failure), r.encode_lease(lease) + cold]),

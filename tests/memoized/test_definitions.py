@@ -412,7 +412,8 @@ def test_classes_with_one_name_do_not_evict_each_other(cache):
 
 def test_an_invalidation_reaches_the_other_definitions_of_a_name(cache):
     cached, (old, new) = memoize(cache, lambda text, schema: text), make_schemas(2)
-    cached("tea", new), cached("milk", new)
+    cached("tea", new)
+    cached("milk", new)
 
     cached.invalidate("tea", old)
 

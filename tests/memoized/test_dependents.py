@@ -118,7 +118,9 @@ def test_every_way_of_reading_counts(rows, way):
             return 0
         return asyncio.run(found) if way == "async" else found
 
-    read(), read(), read()
+    read()
+    read()
+    read()
     outer = memoize(lambda: inner.peek(1) if way == "peek" else read(), "outer")
     assert 0 == outer() == outer.peek()
 
@@ -155,7 +157,8 @@ def test_function_that_nobody_reads_needs_no_broadcast(inner, monkeypatch):
     monkeypatch.delattr(invalidations, "broadcast")
 
     assert inner.invalidate(1)
-    inner.set(1, 1), inner.refresh(1)
+    inner.set(1, 1)
+    inner.refresh(1)
 
 
 def test_untracked_reads_do_not_count(inner):
@@ -169,7 +172,9 @@ def test_untracked_reads_do_not_count(inner):
     outer = memoize(answer, "outer")
     assert ("token", 0) == outer() == answer()
 
-    token.invalidate(), token.invalidate_all(), meshcache.invalidate_tags("tokens")
+    token.invalidate()
+    token.invalidate_all()
+    meshcache.invalidate_tags("tokens")
     assert ("token", 0) == outer.peek()
     inner.invalidate(1)
     assert MISSING is outer.peek()
@@ -182,7 +187,8 @@ def test_result_depends_on_a_whole_function_only_if_its_tags_are_full(inner, cou
 
     inner.invalidate(-1)
     assert (report.peek() is MISSING) == (count > 1000)
-    report(), inner.invalidate(7)
+    report()
+    inner.invalidate(7)
     assert MISSING is report.peek()
 
 
@@ -229,7 +235,8 @@ def test_invalidation_of_very_many_keys_reaches_their_readers():
         lambda k: dict.fromkeys(k)
     )
     outer = memoize(lambda: many([7]), "outer")
-    outer(), many([-1])
+    outer()
+    many([-1])
 
     many.invalidate(*range(MAX_INVALIDATED_TAGS))
 
@@ -248,9 +255,12 @@ def test_an_id_and_its_text_are_invalidated_together(called, written):
     )
 
     for write in (one.invalidate, one.refresh, lambda row: one.set(2, row=row)):
-        one(called), one(8), write(written)
+        one(called)
+        one(8)
+        write(written)
         assert [MISSING, 1] == [one.peek(called), one.peek(8)]
-    many([called]), many([1], called)
+    many([called])
+    many([1], called)
     assert [1, 1] == [many.invalidate(written), many.invalidate(1, shop=written)]
 
 
@@ -265,10 +275,12 @@ def test_equal_numbers_are_invalidated_in_any_mixture():
         tuple(kind(10 * number + at) for at, kind in enumerate(kinds))
         for number, kinds in enumerate(product((int, float), repeat=7))
     ]
-    many(calls), [*map(outer, calls)]
+    many(calls)
+    [*map(outer, calls)]
 
     for call in calls[1:]:
-        one.invalidate(tuple(map(float, call))), many.invalidate(tuple(map(int, call)))
+        one.invalidate(tuple(map(float, call)))
+        many.invalidate(tuple(map(int, call)))
 
     assert [calls[0]] == [call for call in calls if outer.peek(call) is not MISSING]
     assert 1 == many.invalidate(*calls)

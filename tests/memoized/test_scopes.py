@@ -87,7 +87,8 @@ def test_each_scope_has_its_result_until_a_job_invalidates_all(form, called, wri
 
 def test_invalidation_leaves_other_calls_and_tells_of_its_own():
     shop = Shop()
-    shop.read("a", 1), shop.read("a", 2)
+    shop.read("a", 1)
+    shop.read("a", 2)
 
     with serve("a"):
         assert [True, False] == [shop.function.invalidate(1) for _ in range(2)]
@@ -122,7 +123,8 @@ def test_caller_without_a_scope_runs_uncached(form):
 
 def test_set_stores_for_its_scope_and_invalidates_the_others():
     shop = Shop()
-    shop.read("a", 1), shop.read("b", 1)
+    shop.read("a", 1)
+    shop.read("b", 1)
     shop.price = 2
 
     with serve("a"):

@@ -28,7 +28,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.remote_leases import list_member_leases, list_request_leases
 from meshcache.wire.messages import Change, LoadLease, Verb, When
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 from meshcache.wire.requests import (
     FILL,
     HIT,
@@ -264,7 +264,7 @@ def test_the_fill_of_a_load_that_began_in_a_closure_falls_back_to_python(
 ):
     lease = begin(store)
     closed_at = monotonic() - CLOSURE_SECONDS - (0 if began_in_closure else 5)
-    store.shared.closures.close(Invalidation(1, Scope.TAGS, b"", (3,)), closed_at)
+    store.shared.closures.close(Invalidation(1, Extent.TAGS, b"", (3,)), closed_at)
     time.sleep(0.11)  # The closure ends.
 
     assert began_in_closure == (bring(office, lease) is None)

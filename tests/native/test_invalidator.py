@@ -19,12 +19,12 @@ from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.tags import TagWord
 from meshcache.wire import requests
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 from tests.native.office import Office
 
 EPOCH, NOW, WALL_NS = 8, 100.0, 1_700_000_000 * 10**9
-TAG = Invalidation(5, Scope.TAGS, numbers=(7,))
-CLEAR = Invalidation(6, Scope.CACHE, b"c")
+TAG = Invalidation(5, Extent.TAGS, numbers=(7,))
+CLEAR = Invalidation(6, Extent.CACHE, b"c")
 KEY = b"c\0key"
 
 
@@ -104,14 +104,15 @@ def test_random_records_leave_the_same_bytes_as_in_python(stack, seed):
         wall_ns = WALL_NS + step * 10**6 + rng.randrange(-(10**7), 10**7)
         entry = rng.choice(keys), tuple(rng.sample(tags, 2)), wall_ns
         some = tuple(rng.sample(tags, rng.choice([1, 1, 2, 20, 64])))
-        record = Invalidation(step, Scope.TAGS, numbers=some)
+        record = Invalidation(step, Extent.TAGS, numbers=some)
         if rng.random() < 0.02:
-            record = Invalidation(step, Scope.CACHE, rng.choice([b"a", b"a|f", b""]))
+            record = Invalidation(step, Extent.CACHE, rng.choice([b"a", b"a|f", b""]))
         progress = rng.choice([None, Progress.CONFIRMED, *[Progress.RECEIVED] * 5])
         progress = Progress.SENDING if step % 400 == 0 else progress
         version = rng.choice([0, version_at(wall_ns + 10**8), 2**63])
         terms = record, progress, version, NOW + step, wall_ns
-        ours.put(*entry), reference.put(*entry)
+        ours.put(*entry)
+        reference.put(*entry)
 
         logged = ours.compiled.apply(ours.store.segments, *terms)
         assert (logged is None) == reference.store.shared.cleared.must_settle
@@ -214,7 +215,9 @@ def test_the_server_leaves_a_request_with_an_unusual_record_to_python(host, ask)
         [version, tag, tag[:-1]],
         [version, tag, tag[:8]],
         requests.encode_invalidations(0, [TAG, many]),
-        requests.encode_invalidations(0, [TAG, CLEAR._replace(scope=Scope.EVERYTHING)]),
+        requests.encode_invalidations(
+            0, [TAG, CLEAR._replace(extent=Extent.EVERYTHING)]
+        ),
     ]
 
     assert {None} == set(map(ask, unusual))

@@ -12,7 +12,7 @@ from meshcache.store.coherence.tables import Row
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.purge import purge
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 
 OTHER_HOST, CLOCK = 7, Clock(1.0, 10**18)
 
@@ -31,7 +31,7 @@ def test_a_clear_stays_pending_when_the_queued_keys_have_been_delivered():
     store = open_private_store(2_000_000).store
     state = RecoveryState(store, map_recovery(store, None), CLOCK.now)
     outbox = state.outbox
-    list(outbox.log([Invalidation(1, Scope.CACHE, b"c")], CLOCK.now, Progress.PENDING))
+    list(outbox.log([Invalidation(1, Extent.CACHE, b"c")], CLOCK.now, Progress.PENDING))
     list(outbox.queue_keys([b"other\0key"], CLOCK))
     list(outbox.confirm_keys([*state.pending.find_key(b"other\0key")]))
 

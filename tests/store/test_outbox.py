@@ -13,7 +13,7 @@ from meshcache.store.recovery.lineage import NO_WRITES
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 
 CLOCK = Clock(1.0, 10**18)
 
@@ -27,7 +27,7 @@ def test_a_log_returns_its_latest_records_as_it_wraps():
     rng, log, expected = random.Random(1), Log(memoryview(bytearray(512))), []
     for number in range(1, 300):
         name, tags = rng.randbytes(rng.randrange(90)), (number,) * rng.randrange(4)
-        record = Invalidation(rng.getrandbits(64), Scope.TAGS, name, tags)
+        record = Invalidation(rng.getrandbits(64), Extent.TAGS, name, tags)
         while not log.has_room(record):
             oldest = log.get(log.tail)
             log.truncate(oldest.end)
@@ -44,7 +44,7 @@ def test_a_corrupt_log_counts_as_overwritten():
     outbox = open_state().outbox
     outbox.broadcasts._ring[:] = b"\xff" * outbox.broadcasts.capacity
     outbox.broadcasts._words[0] = 1 << 40
-    list(outbox.log([Invalidation(7, Scope.CACHE, b"c")], 5.0, Progress.RECEIVED))
+    list(outbox.log([Invalidation(7, Extent.CACHE, b"c")], 5.0, Progress.RECEIVED))
 
     assert [e.record.id for e in outbox.broadcasts.read()] == [7]
     assert outbox.times[Word.OTHERS_LOST_AT] == 5.0

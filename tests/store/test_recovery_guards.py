@@ -17,7 +17,7 @@ from meshcache.store.recovery.log import Progress, record_size
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.restart import record_unknown_writes
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.wire.recovery import HistoryGap, Invalidation, Scope
+from meshcache.wire.recovery import Extent, HistoryGap, Invalidation
 
 OTHER_HOST, NOW, HASHED = 7, 100.0, key_hash(b"c\0key")
 PARTITION = partition_of(HASHED)
@@ -72,7 +72,7 @@ def test_a_full_outbox_overwrites_only_its_oldest_records(recovery):
     while log.head < 2 * log.capacity:
         number = len(records) + 1
         name, tags = bytes(500 + number % 9), (number,) * (number % 4)
-        records.append(Invalidation(number, Scope.TAGS, name, tags))
+        records.append(Invalidation(number, Extent.TAGS, name, tags))
         list(outbox.log(records[-1:], float(number), Progress.RECEIVED))
 
     kept = [logged.record for logged in log.read()]
@@ -86,7 +86,7 @@ def test_a_full_outbox_overwrites_only_its_oldest_records(recovery):
 
 def test_each_logged_broadcast_gets_an_id_of_its_own(recovery):
     """A host skips the records of a backlog whose ids it knows."""
-    clears = [Invalidation(0, Scope.CACHE, name) for name in (b"a", b"b")]
+    clears = [Invalidation(0, Extent.CACHE, name) for name in (b"a", b"b")]
 
     list(recovery.outbox.log(clears, NOW, Progress.PENDING))
 
@@ -111,7 +111,7 @@ def test_a_new_worker_does_not_make_its_store_look_younger(store):
 
 
 def test_a_backlog_dates_a_clear_by_its_mark(store, recovery):
-    clear, invalidator = Invalidation(1, Scope.CACHE, b"c"), recovery.invalidator
+    clear, invalidator = Invalidation(1, Extent.CACHE, b"c"), recovery.invalidator
     assert 1 == invalidator.find_mark(clear)  # 0 would cover everything up to now.
     before = store.new_version(10**18)
 
@@ -122,7 +122,7 @@ def test_a_backlog_dates_a_clear_by_its_mark(store, recovery):
 
 def test_a_delivered_clear_stops_hiding_values_during_a_later_backlog(recovery):
     outbox = recovery.outbox
-    list(outbox.log([Invalidation(1, Scope.CACHE, b"c")], NOW, Progress.PENDING))
+    list(outbox.log([Invalidation(1, Extent.CACHE, b"c")], NOW, Progress.PENDING))
     outbox.cursors.write(Cursor(OTHER_HOST, outbox.broadcasts.head, absent=False))
 
     list(outbox.release_broadcasts())

@@ -72,7 +72,8 @@ RUNNERS = {
 def run(tmp_path, node):
     """Run Python in a project whose development server is *node*."""
     folder, temporary = tmp_path / "project", tmp_path / "temporary"
-    folder.mkdir(), temporary.mkdir()
+    folder.mkdir()
+    temporary.mkdir()
     (folder / "shop.py").write_text(SHOP)
     (folder / "test_shop.py").write_text(TESTS)
     (folder / "settings.py").write_text("SECRET_KEY = 'a'")

@@ -42,7 +42,8 @@ def test_the_advertised_address_has_the_first_turn_even_on_an_older_link(known):
 def test_the_first_answer_decides_for_all_ports_of_a_host(known):
     known.learn(make_member("2001:db8::7"), 0.0)
 
-    known.confirm(FIRST, SECOND), known.confirm(FIRST, FIRST)
+    known.confirm(FIRST, SECOND)
+    known.confirm(FIRST, FIRST)
 
     assert not known.learn(make_member("2001:db8::7"), 1.0)
     assert (SECOND, NEVER) == known.take_turn(FIRST, 1.0, 1.0)
@@ -50,7 +51,8 @@ def test_the_first_answer_decides_for_all_ports_of_a_host(known):
 
 
 def test_a_host_with_a_new_second_address_is_tried_anew(known):
-    known.learn(make_member("2001:db8::7"), 0.0), known.confirm(FIRST, SECOND)
+    known.learn(make_member("2001:db8::7"), 0.0)
+    known.confirm(FIRST, SECOND)
 
     assert known.learn(make_member("2001:db8::8"), 1.0)
     assert FIRST == known.apply(FIRST)

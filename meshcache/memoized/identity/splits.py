@@ -140,8 +140,8 @@ class SplitMonitor:
             if fingerprint.parts:
                 release = identity.name_release(self._node)
                 # A new release, Python or secret is a deployment, not a split.
-                scope = f"{release} {sys.implementation.cache_tag} {has_objects}"
-                key = region.name, self._hash(scope.encode(), 8)
+                group = f"{release} {sys.implementation.cache_tag} {has_objects}"
+                key = region.name, self._hash(group.encode(), 8)
                 own = self._make_record(fingerprint)
                 if other := self._find_other(key, own):
                     parts = own["parts"].items() ^ other["parts"].items()
@@ -152,9 +152,9 @@ class SplitMonitor:
     def _check_class(self, name: str, release: str) -> None:
         # Classes that a factory makes under one name are meant to differ.
         distinction, definition = keyed_classes[name]
-        scope = f"{release} {sys.implementation.cache_tag}".encode() + distinction
+        group = f"{release} {sys.implementation.cache_tag}".encode() + distinction
         own = {"node": self._me, "variant": self._hash(definition, 8)}
-        if self._find_other((name, self._hash(scope, 8)), own):
+        if self._find_other((name, self._hash(group, 8)), own):
             _log.warning(
                 "workers of one release do not share the results of calls with the "
                 "class %s or its instances, because its definition differs between "

@@ -15,10 +15,10 @@ from struct import Struct
 from typing import Final, NamedTuple, TypeAlias, final
 
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 
 _HEADER: Final = Struct("=QdIHBB")
-"""Id, time, length of the name, count of the numbers, scope and progress."""
+"""Id, time, length of the name, count of the numbers, extent and progress."""
 _Header: TypeAlias = tuple[int, float, int, int, int, int]
 
 _HEAD, _TAIL = 0, 1
@@ -34,7 +34,7 @@ class Progress(IntEnum):
     RECEIVED = 3
 
 
-_SCOPES: Final = tuple(Scope)
+_EXTENTS: Final = tuple(Extent)
 _PROGRESS: Final = tuple(Progress)
 
 
@@ -82,8 +82,8 @@ class Log:
 
     def append(self, record: Invalidation, now: float, progress: Progress) -> int:
         """Append a record for which there is room, and return its position."""
-        position, (number, scope, name, numbers) = self.head, record
-        header = _HEADER.pack(number, now, len(name), len(numbers), scope, progress)
+        position, (number, extent, name, numbers) = self.head, record
+        header = _HEADER.pack(number, now, len(name), len(numbers), extent, progress)
         data = header + array("Q", numbers).tobytes() + name
         start = position % self.capacity
         first = min(len(data), self.capacity - start)
@@ -105,33 +105,33 @@ class Log:
         """Return the record at *position*; None if it is gone or corrupt."""
         if (header := self._read_header(position)) is None:
             return None
-        number, at, name_bytes, count, scope, progress = header
+        number, at, name_bytes, count, extent, progress = header
         body = self._copy(position + _HEADER.size, 8 * count + name_bytes)
         if position < self.tail:
             return None
         numbers = tuple(array("Q", body[: 8 * count]))
-        record = Invalidation(number, _SCOPES[scope], body[8 * count :], numbers)
+        record = Invalidation(number, _EXTENTS[extent], body[8 * count :], numbers)
         end = position + record_size(record)
         return Logged(record, position, end, at, _PROGRESS[progress])
 
-    def peek_oldest(self) -> tuple[Scope, float, int] | None:
-        """Return the oldest record's scope, time and end; None if it is corrupt.
+    def peek_oldest(self) -> tuple[Extent, float, int] | None:
+        """Return the oldest record's extent, time and end; None if it is corrupt.
 
         This decodes less than `get`, and requires the lock.
         """
         tail = self._words[_TAIL]
         if (header := self._read_header(tail)) is None:
             return None
-        _, at, name_bytes, count, scope, _ = header
+        _, at, name_bytes, count, extent, _ = header
         size = _HEADER.size + 8 * count + name_bytes + 7 & ~7
-        return _SCOPES[scope], at, tail + size
+        return _EXTENTS[extent], at, tail + size
 
     def _read_header(self, position: int) -> _Header | None:
         header: _Header = _HEADER.unpack(self._copy(position, _HEADER.size))
-        _, _, name_bytes, count, scope, progress = header
+        _, _, name_bytes, count, extent, progress = header
         available = min(self._words[_HEAD] - position, self.capacity)
         fits = _HEADER.size + 8 * count + name_bytes <= available
-        is_known = scope < len(_SCOPES) and progress < len(_PROGRESS)
+        is_known = extent < len(_EXTENTS) and progress < len(_PROGRESS)
         return header if fits and is_known and count <= MAX_INVALIDATED_TAGS else None
 
     def read(self, start: int = 0) -> Iterator[Logged]:

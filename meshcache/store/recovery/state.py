@@ -17,7 +17,7 @@ from meshcache.store.recovery.lineage import LINEAGE_BYTES, Lineage
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import OUTBOX_FIXED_BYTES, Outbox, Word
 from meshcache.store.store import Store
-from meshcache.wire.recovery import Scope
+from meshcache.wire.recovery import Extent
 
 MIN_LOG_BYTES: Final = 128 << 10
 MAX_LOG_BYTES: Final = 4 << 20
@@ -50,7 +50,7 @@ class RecoveryState:
 
 # A process's index of the outbox: which values from other hosts are known stale.
 
-_Subject: TypeAlias = tuple[Scope, bytes | int]
+_Subject: TypeAlias = tuple[Extent, bytes | int]
 
 
 @dataclass(slots=True)
@@ -67,9 +67,11 @@ class _Index:
         reusable = self.start <= start <= min(self.end, self.start + log.capacity)
         index = self if reusable else _Index(start, start)
         for record, position, end, _, _ in log.read(index.end):
-            named = record.scope in {Scope.KEY, Scope.CACHE}
+            named = record.extent in {Extent.KEY, Extent.CACHE}
             for subject in (strip_variant(record.name),) if named else record.numbers:
-                index.positions.setdefault((record.scope, subject), set()).add(position)
+                index.positions.setdefault((record.extent, subject), set()).add(
+                    position
+                )
             index.end = end
         return index
 
@@ -101,7 +103,7 @@ class PendingIndex:
         """Yield the positions at which a key, or a variant of it, is queued."""
         log = self._outbox.keys
         self._keys = index = self._keys.refresh(log, 0)
-        return index.find_pending(log, [(Scope.KEY, strip_variant(key))])
+        return index.find_pending(log, [(Extent.KEY, strip_variant(key))])
 
     def covers(self, key: bytes, value: bytes, host_id: bytes) -> bool:
         """Return whether the host *host_id* has yet to invalidate this value."""
@@ -113,9 +115,9 @@ class PendingIndex:
         log, start = self._outbox.broadcasts, self._words[Word.PENDING_FROM]
         self._broadcasts = index = self._broadcasts.refresh(log, start)
         subjects: list[_Subject] = [
-            *((Scope.CACHE, cache) for cache in list_caches(key)),
-            (Scope.PARTITIONS, partition_of(key_hash(key))),
-            *((Scope.TAGS, tag) for tag in tags_of(value)),
+            *((Extent.CACHE, cache) for cache in list_caches(key)),
+            (Extent.PARTITIONS, partition_of(key_hash(key))),
+            *((Extent.TAGS, tag) for tag in tags_of(value)),
         ]
         start = max(start, cursor.start)
         return any(position >= start for position in index.find_pending(log, subjects))

@@ -18,7 +18,7 @@ from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.remote import broadcasts
 from meshcache.results import Unreached
 from meshcache.store.closures import CLOSURE_SECONDS, Closures
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Extent, Invalidation
 from tests.engine.invalidation.test_outbox import (
     KEYS,
     call,
@@ -97,7 +97,7 @@ def test_no_load_is_stored_while_a_late_tag_reaches_the_hosts_one_by_one(
 def test_locks_survive_the_overrun_of_another_hosts_log(world):
     mesh = fill(world(), 1, 1)
     assert call(mesh, 0, "aadd", "job", "holder", name=LOCK_CACHE)
-    overrun = Invalidation(0, Scope.EVERYTHING)
+    overrun = Invalidation(0, Extent.EVERYTHING)
     mesh.do(
         0,
         lambda seat: apply_record(seat.machine.context, seat.machine.manager, overrun),

@@ -25,8 +25,8 @@ from meshcache.wire.recovery import (
     ApplyBacklog,
     ApplyInvalidations,
     Delivery,
+    Extent,
     Invalidation,
-    Scope,
     make_pattern_record,
 )
 from tests.engine.calls import call, settle
@@ -38,12 +38,12 @@ pytestmark = pytest.mark.slow
 def test_a_batch_of_small_records_fits_into_one_message():
     log = Log(memoryview(bytearray(64 * MAX_BATCH_RECORDS)))
     for number in range(MAX_BATCH_RECORDS + 1):
-        log.append(Invalidation(number, Scope.CACHE, b"c"), 0.0, Progress.PENDING)
+        log.append(Invalidation(number, Extent.CACHE, b"c"), 0.0, Progress.PENDING)
 
     assert 0 < len(take_batch(log.read())) <= MAX_BATCH_RECORDS
 
 
-CLEAR = Invalidation(1, Scope.CACHE, b"c")
+CLEAR = Invalidation(1, Extent.CACHE, b"c")
 
 
 @pytest.fixture
@@ -99,8 +99,8 @@ def send_backlog(mesh, **position):
     deliver(mesh, 0.5)
 
 
-def list_scopes(sent):
-    return [record.scope for _, records in sent for record in records]
+def list_extents(sent):
+    return [record.extent for _, records in sent for record in records]
 
 
 def test_a_shutdown_hands_over_a_pending_clear_that_was_scanned_already(pair, sent):
@@ -124,14 +124,14 @@ def test_a_new_host_gets_an_older_clear_only_until_that_is_delivered(
 
     send_backlog(pair, start=0, end=outbox.broadcasts.head, since=2.0)
 
-    assert is_delivered != (Scope.CACHE in list_scopes(sent))
+    assert is_delivered != (Extent.CACHE in list_extents(sent))
 
 
 def test_a_host_that_is_lost_again_needs_only_what_followed_its_first_backlog(world):
     mesh = world()
     mesh.start(1, hosts=1)
     outbox = mesh.simulator.seats[0].machine.recovery.outbox
-    before, after = (Invalidation(n, Scope.CACHE, b"c") for n in (1, 2))
+    before, after = (Invalidation(n, Extent.CACHE, b"c") for n in (1, 2))
     list(outbox.log([before], 10.0, Progress.RECEIVED))
     outbox.track_hosts([7], lambda _: 10.0, 10.0)
     list(outbox.advance(outbox.cursors.read()[7], outbox.broadcasts.head))
@@ -147,7 +147,7 @@ def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     mesh = world()
     mesh.start(2, hosts=2)
     engine = mesh.simulator.seats[0].machine
-    record = Invalidation(1, Scope.TAGS, numbers=(5,))
+    record = Invalidation(1, Extent.TAGS, numbers=(5,))
     stamp = engine.manager.store.copies.make_stamp(mesh.hash(b"other\0key"))
     message = ApplyInvalidations(1, 0, 7, Delivery.BACKLOG, 0, (record,))
     assert stamp.is_current
@@ -157,10 +157,10 @@ def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     assert not stamp.is_current
 
 
-@pytest.mark.parametrize(("offset", "known"), [(22, Scope), (23, Progress)])
+@pytest.mark.parametrize(("offset", "known"), [(22, Extent), (23, Progress)])
 def test_a_record_of_an_unknown_kind_counts_as_corrupt(offset, known):
     log = Log(memoryview(bytearray(256)))
-    position = log.append(Invalidation(1, Scope.CACHE, b"c"), 0.0, Progress.PENDING)
+    position = log.append(Invalidation(1, Extent.CACHE, b"c"), 0.0, Progress.PENDING)
     assert log.get(position)
     log._ring[position + offset] = len(known)
 
@@ -212,7 +212,9 @@ def test_the_outbox_is_delivered_after_a_paused_process_has_held_its_lock(
 
 def test_a_delivered_tag_is_not_applied_again_to_newer_entries(lone, engine):
     outbox, store = engine.recovery.outbox, engine.manager.store
-    list(outbox.log([Invalidation(1, Scope.TAGS, numbers=(5,))], 1.0, Progress.PENDING))
+    list(
+        outbox.log([Invalidation(1, Extent.TAGS, numbers=(5,))], 1.0, Progress.PENDING)
+    )
     deliver(lone, 0.1)
     version = store.new_version(engine.context.wall_ns)
 
@@ -251,7 +253,7 @@ def test_records_that_were_overwritten_after_their_delivery_discard_nothing(pair
     list(outbox.log([CLEAR], get_engine(pair).context.now, Progress.PENDING))
     deliver(pair)
 
-    assert [Scope.CACHE] == list_scopes(sent)
+    assert [Extent.CACHE] == list_extents(sent)
 
 
 @pytest.mark.parametrize("was_lost", [False, True])
@@ -260,7 +262,9 @@ def test_a_backlog_ends_all_tags_only_if_one_was_overwritten(pair, sent, was_los
     while not outbox.broadcasts.tail:
         list(
             outbox.log(
-                [Invalidation(1, Scope.CACHE, bytes(200))] * 100, 0.1, Progress.RECEIVED
+                [Invalidation(1, Extent.CACHE, bytes(200))] * 100,
+                0.1,
+                Progress.RECEIVED,
             )
         )
     outbox.times[Word.OTHERS_LOST_AT] = 0.0
@@ -268,7 +272,7 @@ def test_a_backlog_ends_all_tags_only_if_one_was_overwritten(pair, sent, was_los
 
     send_backlog(pair, start=0, end=outbox.broadcasts.head)
 
-    assert was_lost == (Scope.ALL_TAGS in list_scopes(sent))
+    assert was_lost == (Extent.ALL_TAGS in list_extents(sent))
 
 
 def test_deletes_that_stay_unconfirmed_do_not_hold_up_later_ones(
@@ -288,11 +292,11 @@ def test_deletes_that_stay_unconfirmed_do_not_hold_up_later_ones(
     assert {*keys} == tried
 
 
-@pytest.mark.parametrize("scope", [Scope.TAGS, Scope.CACHE])
+@pytest.mark.parametrize("extent", [Extent.TAGS, Extent.CACHE])
 @pytest.mark.parametrize("is_dated", [False, True])
-def test_a_purge_repeats_only_the_invalidations_of_a_dated_backlog(scope, is_dated):
-    log, tags = Log(memoryview(bytearray(256))), (5,) * (scope is Scope.TAGS)
-    log.append(Invalidation(1, scope, b"c", tags), 0.0, Progress.RECEIVED)
+def test_a_purge_repeats_only_the_invalidations_of_a_dated_backlog(extent, is_dated):
+    log, tags = Log(memoryview(bytearray(256))), (5,) * (extent is Extent.TAGS)
+    log.append(Invalidation(1, extent, b"c", tags), 0.0, Progress.RECEIVED)
 
     matches = compile_records(log.read(), log.head * is_dated)
 

@@ -79,7 +79,7 @@ def test_every_kind_of_write_is_in_the_backup_when_it_returns(world, monkeypatch
     for number, key in enumerate(keys):
         for action in key.actions:
             write = WRITES[action]
-            if write.scope in {"key", "keys"} and (action, number % 3) not in tried:
+            if write.extent in {"key", "keys"} and (action, number % 3) not in tried:
                 tried.add((action, number % 3))
                 key.busy_until = 0.0
                 mesh.do(number % 3, history.write, [key], key.actions[0])

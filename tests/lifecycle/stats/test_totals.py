@@ -31,7 +31,8 @@ def test_each_function_has_its_own_figures(full_solo, name, monkeypatch):
     for n in (1, 1, 1, 1, 0):
         with suppress(ZeroDivisionError):
             useful(n)
-    useless([1, 2, 3, 4]), useless([4])
+    useless([1, 2, 3, 4])
+    useless([4])
     cache.get("absent")
 
     figures = full_solo.stats()["caches"]
