@@ -7,8 +7,11 @@ Django chooses its driver once per process, so test_postgresql.py runs this as a
 
 import sys
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from importlib import import_module
+from io import StringIO
+from itertools import product
 
 import django
 from django.conf import settings
@@ -25,7 +28,14 @@ settings.configure(
 )
 django.setup()
 
-from django.db import DataError, InternalError, connection, models, transaction
+from django.db import (
+    DataError,
+    InternalError,
+    connection,
+    connections,
+    models,
+    transaction,
+)
 from django.test.utils import CaptureQueriesContext
 
 from meshcache.integrations.django import depends_on
@@ -46,6 +56,10 @@ class Pot(models.Model):
 @meshcache.memoize(identity="code")
 def describe(pk):
     return Pot.objects.filter(pk=pk).values("size", "photo").first()
+
+
+def count_pots():
+    return Pot.objects.count()
 
 
 def save(_cursor):
@@ -97,6 +111,55 @@ def check_write(name, mode):
     assert describe.uncached(pk) == describe(pk), name
 
 
+def check_unparsed_writes():
+    """An invalidation by hand is repeated after any statement that may write."""
+    count = meshcache.memoize(name="count", identity="code")(count_pots)
+    columns = "id, size, photo"
+
+    def copy(cursor):
+        row = f"{uuid.uuid4()}\t1\ta\n"
+        if DRIVER == "psycopg2":
+            cursor.copy_expert(f"COPY pot ({columns}) FROM STDIN", StringIO(row))
+        else:
+            with cursor.copy(f"COPY pot ({columns}) FROM STDIN") as rows:
+                rows.write(row)
+
+    insert = f"INSERT INTO pot ({columns}) VALUES (gen_random_uuid(), 1, '')"
+    add = f"LANGUAGE sql AS $${insert}$$"
+    connection.cursor().execute(
+        f"CREATE OR REPLACE PROCEDURE restock() {add};"
+        f"CREATE OR REPLACE FUNCTION add_pot() RETURNS void {add}"
+    )
+    writes = [
+        copy,
+        lambda cursor: cursor.execute("CALL restock()"),
+        lambda cursor: cursor.execute("SELECT add_pot()"),
+        lambda cursor: cursor.callproc("add_pot"),
+    ]
+    with ThreadPoolExecutor(1) as other:
+        for write, queries in product(writes, (nullcontext, CaptureQueriesContext)):
+            with queries(connection), transaction.atomic():
+                write(connection.cursor())
+                count.invalidate()
+                other.submit(count).result()
+            assert Pot.objects.count() == count(), writes.index(write)
+        other.submit(connections.close_all).result()
+    describe(pk := Pot.objects.first().pk)
+    copy(connection.cursor())
+    assert describe.peek(pk) is meshcache.MISSING
+
+
+def check_failed_statement():
+    """PostgreSQL answers the commit with a rollback, and no error."""
+    count = meshcache.memoize(name="count2", identity="code")(count_pots)
+    with transaction.atomic():
+        Pot.objects.create()
+        count()
+        with suppress(DataError):
+            connection.cursor().execute("SELECT 1 / 0")
+    assert Pot.objects.count() == count()
+
+
 def check_large_delete():
     pk = Pot.objects.bulk_create(Pot() for _ in range(1000))[-1].pk
     assert describe(pk)
@@ -144,6 +207,8 @@ with isolated():
     for write in WRITES:
         check_write(write, nullcontext)
         check_write(write, transaction.atomic)
+    check_unparsed_writes()
+    check_failed_statement()
     check_large_delete()
     check_failing_delete()
     check_manual_transaction()

@@ -402,6 +402,22 @@ def test_sqlalchemy_sees_a_write_after_another_statement(server, shop, cache, mo
     assert before + 1 == shop.size(ID)
 
 
+@pytest.mark.parametrize("module", ["psycopg", "psycopg2"])
+def test_sqlalchemy_sees_a_composed_query(server, shop, cache, module):
+    sa, sql = require("sqlalchemy"), require(f"{module}.sql")
+    engine = sa.create_engine(
+        f"postgresql+{module}://", connect_args=server, poolclass=sa.NullPool
+    )
+    grow = sql.SQL("UPDATE {} SET size = size + 1").format(sql.Identifier("cup"))
+    before = shop.size(ID)
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql(grow)
+        assert 1 == connection.exec_driver_sql(b"SELECT 1").scalar()
+
+    assert before + 1 == shop.size(ID)
+
+
 @pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
 def test_sqlalchemy_sees_a_truncate_that_cascades(server, shop, cache, level):
     sa = require("sqlalchemy")

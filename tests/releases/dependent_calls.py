@@ -17,12 +17,20 @@ settings.configure(
 django.setup()
 
 
+class Shelf(django.db.models.Model):  # noqa: DJ008 - it is never displayed
+    class Meta:
+        app_label = "shop"
+
+
 class Tea(django.db.models.Model):  # noqa: DJ008 - it is never displayed
+    shelves = django.db.models.ManyToManyField(Shelf)
+
     class Meta:
         app_label = "shop"
 
 
 with django.db.connection.schema_editor() as editor:
+    editor.create_model(Shelf)
     editor.create_model(Tea)
 
 database = {"price": 0}
@@ -80,6 +88,8 @@ WRITES = [
     ("spoken", lambda: spoken.invalidate(4)),
     ("many", lambda: many.invalidate(4)),
     ("watched", lambda: Tea(pk=4).save()),
+    ("watched", lambda: Tea.objects.filter(pk=4).update(id=4)),
+    ("watched", lambda: Tea.objects.create().shelves.add(Shelf.objects.create())),
     ("outer", lambda: cache.invalidate_tags("teas")),
     ("outer", cache.clear),
 ]

@@ -1,0 +1,160 @@
+"""The record of tables tells writers which results to invalidate, on every host."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from typing import Final
+
+import pytest
+
+from meshcache import MISSING
+from meshcache.integrations.orm.changes import Transaction, record_tables
+from meshcache.integrations.orm.dependencies import Dependency, Schema
+from meshcache.integrations.orm.statements import Effect, WrittenTables
+from meshcache.operations import tables
+from meshcache.operations.readers import readers
+from meshcache.operations.steps import run
+from meshcache.operations.writes import delete_many
+from meshcache.wire.requests import INVALIDATE, WRITE
+
+pytestmark = pytest.mark.slow
+
+SCHEMA: Final = Schema()
+
+
+@pytest.fixture
+def node(make_pair, until):
+    node, _ = make_pair(host_lane=False, request_timeout=20)
+    until(lambda: node.settled)
+    return node
+
+
+@pytest.fixture
+def read(node):
+    """A function with `depends_on` that reads the table which it is given."""
+
+    @node.cache("shop").memoize(name="read")
+    def read(table):
+        if (write := record_tables([table], None)) is not None:
+            write()
+        return table
+
+    dependency = Dependency(read, (), None)
+    dependency.record_tables(lambda: SCHEMA)
+    yield read
+    del readers[dependency.function.region.identity]
+    del tables.records[node]
+
+
+def begin_writing(*names):
+    transaction = Transaction()
+    transaction.record_statement(Effect.WRITE)
+    transaction.record_write(WrittenTables("update", frozenset(names)), SCHEMA)
+    return transaction
+
+
+def write(*names):
+    begin_writing(*names).apply(committed=True)
+
+
+@contextmanager
+def count_requests(node, monkeypatch):
+    connections, sent = node.cache("shop").region.bind().connections, Counter()
+    exchange, caller = type(connections).exchange, threading.current_thread()
+
+    def count(self, parts, deadline):
+        if threading.current_thread() is caller:
+            sent.update(part.kind for part in parts)
+        return exchange(self, parts, deadline)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(connections), "exchange", count)
+        yield sent
+
+
+def lose_record(node):
+    region = tables.records[node].region
+    runtime = region.attached()
+    run(
+        runtime, delete_many(region, runtime, [region.locate_key(runtime, "tables")[0]])
+    )
+
+
+def test_a_write_to_an_unread_table_sends_no_invalidation(node, read, monkeypatch):
+    read("tea")
+
+    with count_requests(node, monkeypatch) as sent:
+        write("visit")
+
+    assert (0, 0) == (sent[WRITE], sent[INVALIDATE])
+    assert "tea" == read.peek("tea")
+
+
+def test_a_commit_sends_its_tables_tags_and_keys_together(node, read, monkeypatch):
+    cache, names = node.cache("shop"), ("tea", "cup")
+    inner = cache.memoize(name="inner")(lambda number: number)
+    outer = cache.memoize(name="outer")(lambda: inner(1))
+    tagged = cache.memoize(name="tagged", tags="all")(lambda: 1)
+    inner.invalidate(0)
+    outer()
+    with count_requests(node, monkeypatch) as alone:
+        cache.invalidate_tags("other")
+    transaction = begin_writing(*names)
+    inner.invalidate(1)
+    cache.invalidate_tags("all")
+
+    def load_all():
+        return [*map(read, names), outer(), tagged()]
+
+    (other := threading.Thread(target=load_all)).start()
+    other.join()
+    assert ["tea", 1, 1] == [read.peek("tea"), outer.peek(), tagged.peek()]
+
+    with count_requests(node, monkeypatch) as sent:
+        transaction.apply(committed=True)
+
+    assert alone[INVALIDATE] == sent[INVALIDATE]
+    assert {MISSING} == {*map(read.peek, names), outer.peek(), tagged.peek()}
+
+
+@pytest.mark.parametrize("is_read_again", [False, True])
+def test_a_lost_record_costs_hits_and_no_invalidation(node, read, is_read_again):
+    read("tea")
+    lose_record(node)
+    if is_read_again:
+        read("cup")
+
+    write("tea")
+
+    assert MISSING is read.peek("tea")
+    read("tea")
+    write("visit")
+    assert "tea" == read.peek("tea")
+
+
+def test_a_full_record_is_replaced(read, monkeypatch):
+    monkeypatch.setattr(tables, "MAX_RECORD_BYTES", 200)
+    names = [f"table_{number}" for number in range(30)]
+    for name in names:
+        read(name)
+    assert names[-1] == read(names[-1]) == read.peek(names[-1])
+
+    write(*names)
+
+    assert {MISSING} == {*map(read.peek, names)}
+
+
+def test_a_writer_that_gets_no_record_invalidates_its_tables(node, read, monkeypatch):
+    def give_no_answer(*_):
+        yield from ()
+
+    read("tea")
+    read("cup")
+    monkeypatch.setattr(tables.TableRecord, "get_near_copy", lambda _: None)
+    monkeypatch.setattr(tables.TableRecord, "read", give_no_answer)
+
+    write("tea")
+
+    assert (MISSING, "cup") == (read.peek("tea"), read.peek("cup"))
