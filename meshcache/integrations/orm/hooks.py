@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import update_wrapper
+from inspect import signature
 from typing import Any, NamedTuple, TypeAlias
 
 Method: TypeAlias = Callable[..., Any]
@@ -36,6 +37,18 @@ def require_names(owner: object, *names: str) -> None:
     """
     for name in names:
         getattr(owner, name)
+
+
+def require_parameters(owner: type, name: str, parameters: str) -> None:
+    """Check the parameters of a method whose hook spells them out, for speed.
+
+    Raises:
+        AttributeError: it is missing, or has others.
+    """
+    found = signature(getattr(owner, name)).parameters
+    is_generic = any(each.kind is each.VAR_KEYWORD for each in found.values())
+    if not is_generic and [*found] != parameters.split():
+        raise AttributeError(f"{owner.__name__}.{name} has other parameters")
 
 
 def call_after(hook: Callable[[Any], object]) -> Callable[[Method], Method]:

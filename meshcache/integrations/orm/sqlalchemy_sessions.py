@@ -13,7 +13,7 @@ from weakref import ref
 
 from sqlalchemy import Connection, inspect
 from sqlalchemy.orm import Session, SessionTransaction
-from sqlalchemy.orm.session import _sessions
+from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
 from meshcache.integrations.orm.changes import Transaction
 from meshcache.integrations.orm.hooks import Hook, Method, call_after
@@ -45,6 +45,7 @@ from meshcache.runtime.loading.chain import (
 )
 from meshcache.runtime.loading.held import ANY_TABLE, Commit
 
+_COMMITTED: Final = SessionTransactionState.COMMITTED
 MAX_INSPECTED: Final = 1000
 """A session with more objects counts as having loaded every relationship."""
 
@@ -104,7 +105,7 @@ class SessionState:
     def begin(self, session: Session) -> None:
         """Note the start of its outermost transaction."""
         self._transactions, self._repeats = (), None
-        if dependencies and not (self._keeps_objects(session)):
+        if dependencies and not self._keeps_objects(session):
             self.snapshot = take_snapshot()
 
     @staticmethod
@@ -343,7 +344,7 @@ def _wrap_connect(connect: Method) -> Method:
 def _wrap_close(close: Method) -> Method:
     def follow_close(transaction: Any, *args: Any, **kwargs: Any) -> Any:
         state = transaction.session.__dict__.get(STATE)
-        committed = transaction._state.name == "COMMITTED"  # noqa: SLF001
+        committed = transaction._state is _COMMITTED  # noqa: SLF001
         try:
             return close(transaction, *args, **kwargs)
         finally:
