@@ -32,9 +32,8 @@ def node(make_pair, until):
 
 
 @pytest.fixture
-def read(node, monkeypatch):
+def read(node):
     """A function with `depends_on` that reads the table which it is given."""
-    monkeypatch.delitem(tables.records, None, raising=False)  # Of other modules.
 
     @node.cache("shop").memoize(name="read")
     def read(table):
