@@ -14,6 +14,7 @@ import pytest
 
 import meshcache
 from meshcache import MISSING, ConfigError, KeyRefused
+from meshcache.memoized.aliases.record import Record
 from meshcache.testing import isolated, time_travel
 
 tenant = ContextVar("tenant")
@@ -23,8 +24,10 @@ TENANTS = [*range(40), "1", 1.0, True, None, ("a", 1)]
 @contextmanager
 def serve(name):
     token = tenant.set(name)
-    yield
-    tenant.reset(token)
+    try:
+        yield
+    finally:
+        tenant.reset(token)
 
 
 @pytest.fixture(autouse=True)
@@ -302,6 +305,21 @@ def test_value_that_was_set_goes_when_its_function_adopts_a_scope():
         reports.function(2026)
 
     assert ("b", 1) == worker.read("b")
+
+
+def test_set_that_is_cancelled_before_it_writes_still_invalidates(monkeypatch, until):
+    def cancel(*_args):
+        raise asyncio.CancelledError
+        yield
+
+    reports = Reports()
+    reports.read("a")
+    reports.price = 2
+    with monkeypatch.context() as patch, suppress(asyncio.CancelledError), serve("a"):
+        patch.setattr(Record, "read", cancel)
+        reports.function.set(("a", 2), 2027)
+
+    until(lambda: ("a", 2) == reports.read("a"))
 
 
 def test_refresh_stores_its_result_in_a_scope_that_it_has_just_read():
