@@ -33,7 +33,7 @@ from meshcache.integrations.orm.sqlalchemy_schema import (
 )
 from meshcache.operations.commits import Repeat, Repeats, iter_writers, track_writer
 from meshcache.operations.readers import UNKNOWN_SNAPSHOT, take_snapshot
-from meshcache.operations.tables import EVERY_TABLE, Use, make_tag
+from meshcache.operations.tables import EVERY_TABLE, Use, make_tag, records
 from meshcache.runtime.loading.chain import (
     ActiveLoad,
     add_detour,
@@ -105,7 +105,7 @@ class SessionState:
     def begin(self, session: Session) -> None:
         """Note the start of its outermost transaction."""
         self._transactions, self._repeats = (), None
-        if dependencies and not self._keeps_objects(session):
+        if records and not self._keeps_objects(session):
             self.snapshot = take_snapshot()
 
     @staticmethod
@@ -165,9 +165,9 @@ class SessionState:
             return
         reached = self._find_held(session, load, tables)
         if reached:
-            record_load(reached, self.snapshot)
+            record_load(reached, self.snapshot, is_writer=self.has_changes())
             for transaction in self._iter_transactions():
-                transaction.record_read(reached, self.snapshot)
+                transaction.record_read(reached)
         # A flush counts by its statements.
         is_flushing = getattr(session, "_flushing", False)
         changed = () if is_flushing else self._list_unflushed_tables()
@@ -181,7 +181,7 @@ class SessionState:
         record_load(tables, None)
         self.record_read(tables)
         for transaction in self._iter_transactions():
-            transaction.record_read(tables, None)
+            transaction.record_read(tables)
 
     def _find_held(
         self, session: Session, load: ActiveLoad, tables: Collection[str]
