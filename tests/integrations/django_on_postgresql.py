@@ -112,7 +112,7 @@ def check_write(name, mode):
 
 
 def check_unparsed_writes():
-    """An invalidation by hand is repeated after any statement that may write."""
+    """After any statement that may write, `set` only invalidates, and is repeated."""
     count = meshcache.memoize(name="count", identity="code")(count_pots)
     columns = "id, size, photo"
 
@@ -140,8 +140,8 @@ def check_unparsed_writes():
         for write, queries in product(writes, (nullcontext, CaptureQueriesContext)):
             with queries(connection), transaction.atomic():
                 write(connection.cursor())
-                count.invalidate()
-                other.submit(count).result()
+                count.set(-1)
+                assert other.submit(count).result() >= 0
             assert Pot.objects.count() == count(), writes.index(write)
         other.submit(connections.close_all).result()
     describe(pk := Pot.objects.first().pk)

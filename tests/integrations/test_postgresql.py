@@ -418,6 +418,18 @@ def test_sqlalchemy_sees_a_composed_query(server, shop, cache, module):
     assert before + 1 == shop.size(ID)
 
 
+def test_an_engine_can_first_connect_within_a_load(server, shop, cache):
+    sa = require("sqlalchemy")
+    options = {"connect_args": server, "poolclass": sa.NullPool}
+    engine = sa.create_engine("postgresql+psycopg://", **options)
+
+    def load():
+        with engine.connect() as connection:
+            return connection.scalar(sa.text("SELECT count(*) FROM cup"))
+
+    assert 1 == cache.get_or_load("cups", load) == cache.get("cups")
+
+
 @pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
 def test_sqlalchemy_sees_a_truncate_that_cascades(server, shop, cache, level):
     sa = require("sqlalchemy")

@@ -209,7 +209,7 @@ class SessionState:
     def has_changes(self) -> bool:
         """See `Writer`."""
         return self._has_unflushed() or any(
-            each.has_writes for each in self._iter_transactions()
+            each.has_changes() for each in self._iter_transactions()
         )
 
     def may_block_others(self) -> bool:
