@@ -104,7 +104,7 @@ def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
 
     new = start(CHECKOUT)
 
-    assert 2 == len(logged)
+    assert len(logged) >= 2  # Since 0.12, a clear also invalidates a tag.
     assert logged == new(f"[str(each[:4]) for each in {OUTBOX}.broadcasts.read()]")
     new.expect("cache('queued').get_many(['stale', 'fresh'])", {"fresh": 1}, 30)
 
