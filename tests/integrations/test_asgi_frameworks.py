@@ -29,7 +29,6 @@ from fastapi import (
 )
 from fastapi.dependencies.models import Dependant
 from litestar.exceptions import PermissionDeniedException
-from litestar.params import HeaderParameter
 from starlette.applications import Starlette
 from starlette.endpoints import HTTPEndpoint
 from starlette.middleware import Middleware
@@ -38,6 +37,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.routing import Mount, Route
 
 from meshcache.integrations.asgi import ResponseCache, cached
+from tests.integrations.litestar_names import declare_header
 
 pytestmark = pytest.mark.slow
 
@@ -467,7 +467,7 @@ def test_an_unknown_starlette_middleware_is_not_skipped(get):
 def test_a_litestar_header_parameter_is_part_of_the_key(get):
     @litestar.get("/")
     @cached(60)
-    async def page(browser: Annotated[str, HeaderParameter(name="User-Agent")]) -> str:
+    async def page(browser: Annotated[str, declare_header("User-Agent")]) -> str:
         return browser
 
     app = litestar.Litestar([page], middleware=[ResponseCache], logging_config=None)

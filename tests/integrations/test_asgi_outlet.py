@@ -19,7 +19,6 @@ import httpx
 import litestar
 from fastapi import APIRouter, Cookie, Depends, FastAPI, Header, Request, Response
 from fastapi.security import APIKeyHeader
-from litestar.plugins.jinja import JinjaTemplateEngine
 from litestar.response import Template
 from litestar.template.config import TemplateConfig
 from starlette.applications import Starlette
@@ -32,6 +31,7 @@ from starlette.routing import Match, Route
 
 from meshcache.integrations.asgi import ResponseCache, cached
 from meshcache.integrations.responses.pages import PageStore
+from tests.integrations.litestar_names import JinjaTemplateEngine
 
 pytestmark = pytest.mark.slow
 

@@ -28,7 +28,6 @@ import httpx
 import litestar
 from litestar.di import Provide
 from litestar.exceptions import PermissionDeniedException
-from litestar.params import CookieParameter, HeaderParameter
 from starlette.applications import Starlette
 from starlette.datastructures import MutableHeaders
 from starlette.middleware import Middleware
@@ -41,6 +40,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Mount, Route
 
 from meshcache.integrations.asgi import ResponseCache, cached
+from tests.integrations.litestar_names import declare_cookie, declare_header
 
 pytestmark = pytest.mark.slow
 
@@ -225,14 +225,14 @@ class Site:
 
     def build_litestar(self, stack):
         async def identify(
-            key: Annotated[str, HeaderParameter(name="X-API-Key")] = "",
+            key: Annotated[str, declare_header("X-API-Key")] = "",
         ) -> str:
             if key not in self.members:
                 raise PermissionDeniedException
             return key
 
         async def read_language(
-            chosen: Annotated[str, CookieParameter(name="language")] = "",
+            chosen: Annotated[str, declare_cookie("language")] = "",
         ) -> str:
             return chosen
 
@@ -240,7 +240,7 @@ class Site:
             return self.render_all("plain")
 
         async def tenant(
-            name: Annotated[str, HeaderParameter(name="X-Tenant")] = "",
+            name: Annotated[str, declare_header("X-Tenant")] = "",
         ) -> list:
             return self.render("tenant", name)
 
