@@ -184,7 +184,9 @@ def _wrap_execute(execute: Method) -> Method:
         if not get_schema().list_narrowed([normalize_table(table.name)]):
             return execute(connection, statement, parameters, *args, **kwargs)
         is_flushed = bool(_listeners) and _is_flushing()
-        rows = None if is_flushed else _find_rows(statement, parameters)
+        rows = None
+        with suppress(AttributeError, TypeError, ValueError):  # An unusual statement.
+            rows = None if is_flushed else _find_rows(statement, parameters)
         for mapper, key in rows or ():
             _record_row(mapper, connection, key, may_be_absent=True)
         report_rows(connection, is_reported=is_flushed or rows is not None)
@@ -219,7 +221,7 @@ def _find_rows(
             getattr(condition, "right", None),
         )
         is_key = left is not None and left._deannotate() is column  # noqa: SLF001
-        if not is_key or not isinstance(right, BindParameter):
+        if not is_key or not isinstance(right, BindParameter) or right.callable:
             continue
         keys = [
             each.get(right.key, right.effective_value) for each in parameters or [{}]
