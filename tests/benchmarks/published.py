@@ -25,6 +25,7 @@ RECYCLED_SITE = (
 COMMANDS = {
     "hosts": "bench_hosts.py traffic --plot docs/images/write-share.svg",
     "shops": "../../demos/shops/run.py --seconds 3",
+    "shop": "bench_shop.py",
     "operations": "bench_operations.py",
     "reads": "bench_reads.py",
     "remote": "bench_remote.py --lab",

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(320)]
+pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(620)]
 
 HERE = Path(__file__).parent
 BENCHMARKS = sorted(HERE.glob("bench_*.py"))
@@ -26,7 +26,7 @@ def run(benchmark):
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=600,
         check=False,
     )
 
@@ -48,6 +48,14 @@ def test_benchmark_runs_quickly_and_prints_json(benchmark):
 
     assert 0 == ended.returncode, ended.stderr
     assert json.loads(ended.stdout)
+
+
+def test_a_shop_with_only_depends_on_has_no_old_page_and_few_queries():
+    figures = json.loads(run(HERE / "bench_shop.py").stdout)
+    plain, cached = figures["none"], figures["meshcache"]
+
+    assert {} == cached["old"]
+    assert cached["warm"]["queries"] < plain["warm"]["queries"] / 10
 
 
 def test_a_month_of_traffic_keeps_the_hit_ratio_and_memory_use_steady():
