@@ -8,7 +8,14 @@ from __future__ import annotations
 import sys
 
 try:
-    from meshcache.cli import cluster, development, doctor, entries, servers
+    from meshcache.cli import (
+        cluster,
+        development,
+        doctor,
+        entries,
+        invalidations,
+        servers,
+    )
     from meshcache.cli.options import add_command, main
 except ModuleNotFoundError as missing:
     if (missing.name or "").partition(".")[0] not in {"click", "rich"}:
@@ -22,6 +29,6 @@ except ModuleNotFoundError as missing:
 
 __all__ = ["main"]
 
-for _module in (cluster, development, doctor, entries, servers):
+for _module in (cluster, development, doctor, entries, invalidations, servers):
     for _command in _module.COMMANDS:
         add_command(_command)

@@ -29,8 +29,8 @@ from meshcache.cli.inspection import (
     MAX_SEARCHED_KEYS,
     StoredKey,
     format_key,
+    list_dependencies,
     measure_entries,
-    name_tags,
     open_region,
     scan_cache,
     sum_by_prefix,
@@ -395,6 +395,10 @@ def explain(
 ) -> None:
     """Show where KEY of CACHE is stored, its age, and what would invalidate it.
 
+    It lists the tables that the entry's load has read, the models of its `depends_on`,
+    its tags, the calls that it was built from, and the scopes that it varies with.
+    `meshcache invalidations` shows which of those do end results.
+
     A key that is not stored has the tier "fill": a read would have to load it.
     Only the owner's host knows all hosts that have copies. A tag is shown as its hash
     unless a process of this host has used it lately.
@@ -412,24 +416,29 @@ def explain(
                 raise click.ClickException(unknown)
         _, runtime = open_region(node, cache)
         got = run(runtime, find_stored(runtime, cache, stored))
-        tags, calls = name_tags(node, tags_of(got.value) if got else ())
+        dependencies = list_dependencies(node, cache, tags_of(got.value) if got else ())
     fields: dict[str, Any] = found._asdict() | {
         "key": repr(parsed),
         "owner": describe_member(found.owner),
         "replicas": [describe_member(replica) for replica in found.replicas],
         "copies": [describe_member(holder) for holder in found.copies],
         "scope": scope,
-        "tags": tags,
-        "calls": calls,
+        **dependencies,
     }
     if as_json:
         click.echo(json.dumps(fields))
         return
-    for name in ("replicas", "copies", "tags", "calls"):
-        fields[name] = "; ".join(fields[name]) or None
     for name in ("age", "ttl"):
         fields[name] = None if fields[name] is None else f"{fields[name]:.1f} s"
-    print_table(Table(show_header=False), fields.items())
+    print_table(Table(show_header=False), _list_lines(fields))
+
+
+def _list_lines(fields: dict[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yield a line for each field, and one for each further item of a list."""
+    for name, value in fields.items():
+        first, *rest = (value or [None]) if isinstance(value, list) else [value]
+        yield name, first
+        yield from (("", item) for item in rest)
 
 
 def _find_django_key(node: Node, cache: str, key: str) -> str | None:

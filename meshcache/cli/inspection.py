@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
 from typing import Any, Final, NamedTuple
 
 from meshcache.cache import Cache
+from meshcache.cli.invalidations import summarize_reports
 from meshcache.codec.families import ADDED_TAGS, find_family
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
@@ -20,7 +21,10 @@ from meshcache.operations.listing import scan_keys
 from meshcache.operations.region import Region
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.steps import run
+from meshcache.operations.tables import EVERY_TABLE, TableRecord
+from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.sources import Kind, find_source
 from meshcache.runtime.tags import request_tags
 from meshcache.store.listing import ALL_KEYS
 
@@ -94,19 +98,49 @@ def scan_cache(node: Node, cache: str | None) -> Iterator[StoredKey]:
                 yield StoredKey(stored)
 
 
-def name_tags(node: Node, tags: Iterable[int]) -> tuple[list[str], list[str]]:
+def list_dependencies(
+    node: Node, cache: str, tags: Collection[int]
+) -> dict[str, list[str]]:
+    """Return what would end an entry of *cache* with these *tags*, and its scopes."""
+    if (folder := node.find_store_folder()) is not None:
+        request_tags(folder)
+    reports = node.reports()
+    facts = [report["environment"] for report in reports.values()]
+    tables = _name_tables(node, tags)
+    known = {hashed: name for each in facts for hashed, name in each.get("tags", ())}
+    names, calls = _name_tags(node, {*tags} - tables.keys(), known)
+    models = {name for each in facts for name in each.get("models", {}).get(cache, ())}
+    scopes = summarize_reports(node.members(), reports)["scopes"]
+    own = (each for each in scopes if each["function"] == shorten_name(cache))
+    return {
+        "scopes": [name for each in own for name in each["scopes"]],
+        "tables": sorted({name for tag, name in tables.items() if tag != EVERY_TABLE}),
+        "models": sorted(models),
+        "tags": names,
+        "calls": calls,
+    }
+
+
+def _name_tables(node: Node, tags: Collection[int]) -> dict[int, str]:
+    """Return the table of each tag that stands for one."""
+    if EVERY_TABLE not in tags:
+        return {}
+    _, runtime = open_region(node, "default")
+    run(runtime, TableRecord(node).look_up(runtime))  # It teaches `find_source`.
+    sources = {tag: source for tag in tags if (source := find_source(tag))}
+    found = {tag: each.name for tag, each in sources.items() if each.kind is Kind.TABLE}
+    return {EVERY_TABLE: "", **found}
+
+
+def _name_tags(
+    node: Node, tags: set[int], known: Mapping[int, str]
+) -> tuple[list[str], list[str]]:
     """Return the tags and the memoized calls that an entry's hashes stand for.
 
     A tag's name comes from this host's processes, and a call from its stored result.
     What is not found there is shown as a hash.
     """
-    unknown = {*tags} - {ADDED_TAGS.whole}
-    if not unknown:
-        return [], []
-    if (folder := node.find_store_folder()) is not None:
-        request_tags(folder)
-    reports = node.reports().values()
-    known = {h: n for r in reports for h, n in r["environment"].get("tags", ())}
+    unknown = tags - {ADDED_TAGS.whole}
     names = {known[hashed] for hashed in unknown & known.keys()}
     unknown -= known.keys()
     calls, explained = set(), set()

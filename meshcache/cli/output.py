@@ -13,7 +13,7 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 
-from meshcache.model import Member
+from meshcache.model import Member, NodeId
 
 _MAX_TABLE_WIDTH: Final = 10_000
 """Wider than any table, so that no name or number is truncated."""
@@ -73,6 +73,16 @@ def print_records(
         print_table(table, (record.values() for record in records))
     else:
         click.echo(if_empty, err=True)
+
+
+def warn_of_silent_hosts(
+    members: Sequence[Member], reports: Mapping[NodeId, object]
+) -> None:
+    """Say so if totals lack the figures of a host."""
+    owners = {member.host_id for member in members if member.routable}
+    if silent := owners - {m.host_id for m in members if m.node_id in reports}:
+        message = f"The totals omit {len(silent)} host(s) that did not answer."
+        click.echo(message, err=True)
 
 
 def describe_member(member: Member | None) -> str | None:

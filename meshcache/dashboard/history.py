@@ -20,6 +20,12 @@ from meshcache.runtime.metrics.calls import (
     describe_omissions,
 )
 from meshcache.runtime.metrics.counters import TIERS
+from meshcache.runtime.metrics.dependencies import (
+    Rows,
+    collect_host_rows,
+    describe_cause,
+    summarize_dependencies,
+)
 from meshcache.runtime.metrics.figures import (
     SESSIONS_NOTE,
     Counts,
@@ -44,6 +50,8 @@ MAX_MEMBERS: Final = 4096
 """With more members than this in the history, departed ones are dropped early."""
 MAX_HOT_KEYS: Final = 12
 MAX_SLOW_CALLS: Final = 30
+MAX_DEPENDENCY_ROWS: Final = 50
+"""Of lost results, of tables and of functions with scopes."""
 _DECAY: Final = 0.7
 """The weight of a key's earlier read rate in its moving average."""
 
@@ -131,6 +139,7 @@ class MetricHistory:
         self._moments: deque[tuple[float, ...]] = deque(maxlen=MAX_MOMENTS)
         self._hot_keys: dict[tuple[str, str], dict[str, Any]] = {}
         self._caches: dict[bytes, Counts] = {}
+        self._dependencies: dict[bytes, Rows] = {}
         self._slow: list[dict[str, Any]] = []
         self._omissions = ""
         self._delays: dict[str, str] = {}
@@ -176,6 +185,8 @@ class MetricHistory:
             member.host_id for member in members if member.state <= State.SUSPECT
         }
         self._caches = {host_id: known[host_id] for host_id in host_ids & known.keys()}
+        rows = self._dependencies | collect_host_rows(members, reports)
+        self._dependencies = {host: rows[host] for host in host_ids & rows.keys()}
         slow = collect_slow_calls(reports.values())
         self._delays = describe_delays(slow, host_ids)
         self._slow = [c | {"at": now - c["age"]} for c in slow[:MAX_SLOW_CALLS]]
@@ -290,6 +301,7 @@ class MetricHistory:
             "hottest": hottest,
             "has_more_keys": len(self._hot_keys) > len(hottest),
             "caches": self._format_caches(),
+            "dependencies": self._format_dependencies(),
             "slow": self._slow,
             "omissions": self._omissions,
             "warnings": self._warnings,
@@ -306,6 +318,15 @@ class MetricHistory:
             if uncounted := [key for key in row if not is_counted(name, key)]:
                 row.update(dict.fromkeys(uncounted), note=SESSIONS_NOTE)
         return caches
+
+    def _format_dependencies(self) -> dict[str, Any]:
+        found = summarize_dependencies(self._dependencies.values())
+        losses = (loss for loss in found["losses"] if loss["results"])
+        found["losses"] = [loss | {"cause": describe_cause(loss)} for loss in losses]
+        for name in ("losses", "tables", "scopes"):
+            rows = found[name]
+            found[name] = {"rows": rows[:MAX_DEPENDENCY_ROWS], "total": len(rows)}
+        return found
 
     def _format_member(self, seen: _MemberHistory) -> dict[str, Any]:
         member = seen.member

@@ -45,6 +45,9 @@ class Monitor(Protocol):
     def describe(self) -> dict[str, list[str]]:
         """Return the names that differ from another worker's, by function."""
 
+    def list_models(self) -> dict[str, list[str]]:
+        """Return the models that `depends_on` lists, by function."""
+
 
 class Runner(Protocol):
     """Owns the threads and sockets behind a runtime, from start to shutdown."""

@@ -123,6 +123,7 @@ class Adoption:
         added = yield from self._merge_record(runtime)
         is_first = not added.issubset(self._shared)
         self._node_id, self._shared = runtime.me.node_id, scopes.adopted
+        runtime.dependencies.add_scopes(self.region.name, scopes.list_names())
         if is_first and not (yield from self.aliases.is_new(runtime)):
             with suppress(PeerUnavailable):  # The engine keeps trying.
                 yield from clear(self.region, runtime)

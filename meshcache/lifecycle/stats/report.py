@@ -5,6 +5,7 @@
       "at": seconds of this process's clock,
       "stats": `Node.stats`, without its "caches",
       "caches": the host's raw counts by cache; see `figures`,
+      "dependencies": the host's rows; see `dependencies`,
       "environment": the facts for `meshcache doctor`; see `environment`,
       "hottest": [{"cache", "hash", "key", "partition", "reads"}, ...],
       "slow": the slow log; see `calls.SlowCall`,
@@ -31,6 +32,7 @@ from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
 from meshcache.hashing import partition_of
 from meshcache.redaction import redact_hash
+from meshcache.runtime.metrics.dependencies import Rows
 from meshcache.runtime.metrics.figures import Counts
 from meshcache.store.near import NearEntry, Read, count_reads
 from meshcache.store.partitions import State, pack, state_of
@@ -113,6 +115,7 @@ def encode_report(
     environment: Mapping[str, Any] | None = None,
     *,
     slow: Sequence[Mapping[str, Any]] = (),
+    dependencies: Rows | None = None,
 ) -> bytes:
     """Return the report as JSON."""
     report = {
@@ -120,6 +123,7 @@ def encode_report(
         "at": monotonic(),
         "stats": stats,
         "caches": caches,
+        "dependencies": dependencies or {},
         "environment": environment or {},
         "hottest": keys,
         "slow": slow,

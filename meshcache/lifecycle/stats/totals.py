@@ -27,6 +27,7 @@ from meshcache.lifecycle.stats.sections import PROCESS_COUNTERS
 from meshcache.lifecycle.stores import store_path
 from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
+from meshcache.runtime.metrics.dependencies import Rows
 from meshcache.runtime.metrics.figures import (
     COLUMNS,
     Counts,
@@ -64,10 +65,11 @@ call_after_fork(_reset_guard)
 
 
 class Sample(NamedTuple):
-    """A process's sections of `Node.stats`, and its counts by cache."""
+    """A process's sections of `Node.stats`, and its counts by cache and dependency."""
 
     stats: dict[str, Any]
     counts: Counts
+    dependencies: Rows
 
 
 @final
@@ -99,7 +101,7 @@ class TotalsPublisher:
         if take_sample is None:
             return True
         try:
-            metrics, caches = _to_rows(take_sample())
+            metrics, caches, dependencies = _to_rows(take_sample())
         except Exception:  # noqa: BLE001 - must not prevent a shutdown
             _log.debug("Cannot collect this process's counters", exc_info=True)
             return False
@@ -107,6 +109,8 @@ class TotalsPublisher:
         def add() -> bool:
             self.file.metrics.add(_take_increase(metrics, self._published[0]))
             self.file.caches.add(_take_increase(caches, self._published[1]))
+            if dependencies and (table := self.file.open_dependencies(create=True)):
+                table.add(_take_increase(dependencies, self._published[2]))
             return True
 
         with _guard:
@@ -138,7 +142,7 @@ def _open_or_warn(handle: StoreHandle) -> CounterFile:
     return CounterFile()
 
 
-def _to_rows(sample: Sample) -> tuple[dict[str, list[int]], dict[str, list[int]]]:
+def _to_rows(sample: Sample) -> tuple[dict[str, list[int]], ...]:
     stats = sample.stats
     metrics = {
         name: [(stats.get(section, {}) if section else stats).get(key, 0)]
@@ -148,7 +152,8 @@ def _to_rows(sample: Sample) -> tuple[dict[str, list[int]], dict[str, list[int]]
         name: [counts.get(column, 0) for column in COLUMNS]
         for name, counts in sample.counts.items()
     }
-    return metrics, caches
+    dependencies = {key: [count] for key, count in sample.dependencies.items()}
+    return metrics, caches, dependencies
 
 
 def _take_increase(
@@ -178,6 +183,12 @@ def read_counts(file: CounterFile | None) -> Counts:
     """Return a host's counts by cache."""
     rows = {} if file is None else file.caches.read()
     return {name: dict(zip(COLUMNS, row, strict=False)) for name, row in rows.items()}
+
+
+def read_dependencies(file: CounterFile | None) -> Rows:
+    """Return a host's counts by dependency."""
+    table = None if file is None else file.open_dependencies(create=False)
+    return {} if table is None else {key: row[0] for key, row in table.read().items()}
 
 
 def add_usage(counts: Counts, store: Store | None) -> Counts:

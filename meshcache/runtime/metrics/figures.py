@@ -41,7 +41,10 @@ class CacheFigures(Counters):
     unanswered: int = counter("reads that gave up waiting for their key's host")
     writes: int = counter("keys that were set, added, incremented or touched")
     deletes: int = counter("keys that the application deleted, stored or not")
-    invalidations: int = counter("tags and patterns that it invalidated, and clears")
+    invalidations: int = counter(
+        "tags and patterns that it invalidated, its clears, and its results that went "
+        "with a table, an inner call or a tag that their load had gained"
+    )
     expiries: int = counter("entries that the host's store has found expired")
     stale: int = counter("hits that were served an expired value")
     loads: int = counter("loader calls, without those of audits")
