@@ -15,6 +15,7 @@ import random
 import sys
 import types
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -39,6 +40,7 @@ BROWSER_HEADERS = {
     "x-forwarded-for": "192.0.2.1",
 }
 
+tenant = ContextVar("tenant", default="acme")
 take_unused = itertools.count(1_000_000).__next__
 
 
@@ -330,6 +332,15 @@ def load_tagged(n: int) -> Any:
     return SMALL
 
 
+def load_scoped(n: int) -> Any:
+    return SMALL
+
+
+def load_wide(n: int) -> Any:
+    meshcache.tag(*(f"part:{part}" for part in range(100)))
+    return SMALL
+
+
 async def aload_one(n: int) -> Any:
     return SMALL
 
@@ -346,6 +357,8 @@ class OnMeshcache:
         self.load_tagged = meshcache.memoize(ttl=TTL, tags=lambda n: [f"user:{n}"])(
             load_tagged
         )
+        self.load_scoped = meshcache.memoize(ttl=TTL, scope=tenant.get)(load_scoped)
+        self.load_wide = meshcache.memoize(ttl=TTL)(load_wide)
         self.invalidate = self.load.invalidate
         self.ainvalidate = self.aload.ainvalidate
         self.invalidate_tag = meshcache.invalidate_tags
@@ -359,12 +372,19 @@ class OnRedis:
         self.client, self.aclient = redis.from_url(url), redis.asyncio.from_url(url)
         self.lock, self.alock = self.client.lock, self.aclient.lock
 
-    def load(self, n: int) -> Any:
-        if found := self.client.get(f"one:{n}"):
+    def load(self, n: int, name: str = "one", query: Any = load_one) -> Any:
+        if found := self.client.get(f"{name}:{n}"):
             return pickle.loads(found)
-        value = load_one(n)
-        self.client.set(f"one:{n}", pickle.dumps(value), ex=TTL)
+        value = query(n)
+        self.client.set(f"{name}:{n}", pickle.dumps(value), ex=TTL)
         return value
+
+    def load_scoped(self, n: int) -> Any:
+        return self.load(n, tenant.get())
+
+    def load_wide(self, n: int) -> Any:
+        """Only its hits are timed, and those cost the same with tags in sets."""
+        return self.load(n, "wide")
 
     async def aload(self, n: int) -> Any:
         if found := await self.aclient.get(f"async:{n}"):
@@ -423,6 +443,8 @@ def call_memoize(url: str | None) -> Rows:
             pass
 
     yield Row("memoize, hit", side.load)
+    yield Row("memoize with a scope, hit", side.load_scoped)
+    yield Row("memoize with 100 tags, hit", side.load_wide)
     yield Row("memoize, miss", lambda _: side.load(take_unused()))
     yield Row("memoize, invalidate", side.invalidate)
     yield Row(
@@ -554,7 +576,11 @@ def call_django_models(url: str | None) -> Rows:
         model.objects.bulk_create(model(price=n) for n in range(KEYS))
         return model
 
-    by_row, whole = create_model(), create_model()
+    by_row, whole, unlisted = create_model(), create_model(), create_model()
+
+    def query(n: int) -> Any:
+        return unlisted.objects.filter(pk=n).values().first()
+
     if url:
         client = redis.from_url(url)
 
@@ -562,9 +588,13 @@ def call_django_models(url: str | None) -> Rows:
             transaction.on_commit(lambda: client.delete(f"price:{instance.pk}"))
 
         models.signals.post_save.connect(forget, by_row)
-        models.signals.post_save.connect(forget, whole)
+        for model in (whole, unlisted):
+            models.signals.post_save.connect(forget, model)
+        read = partial(OnRedis(url).load, name="price", query=query)
     else:
         follow_models(depends_on, by_row, whole)
+        memoize = meshcache.memoize(ttl=TTL, name=unlisted.__name__, identity="code")
+        read = depends_on()(memoize(query))
 
     def save(rows: Sequence[Any], n: int) -> None:
         rows[n].price += 1
@@ -579,6 +609,9 @@ def call_django_models(url: str | None) -> Rows:
         name = f"depends_on {kind} arguments, save"
         yield Row(name, partial(save, [*model.objects.all()]))
     yield Row("depends_on, QuerySet.update", update)
+    yield Row("depends_on(), hit", read)
+    yield Row("depends_on(), miss", lambda _: read(take_unused()))
+    yield Row("depends_on(), save", partial(save, [*unlisted.objects.all()]), read)
 
 
 def call_sqlalchemy_models(url: str | None) -> Rows:
