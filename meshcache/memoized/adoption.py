@@ -5,8 +5,8 @@ what its own loads adopt. A lost record costs loads, but no wrong result (`scope
 
 Two kinds of result were stored without anybody watching what they depend on: those from
 `set`, and those of 0.12. So whoever adds a scope to the record removes all results.
-That is not needed for a new function, whose first result can then move to its right key
-(`operations.loads.moves`).
+That is not needed for a new function, nor for the language if 0.12 has it in its keys.
+The first result can then move to its right key (`operations.loads.moves`).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from meshcache.codec.values import MsgpackCodec
 from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable, SerializationError
 from meshcache.memoized.aliases.aliases import Aliases
+from meshcache.memoized.aliases.flags import SET_BY_HAND
 from meshcache.memoized.aliases.record import MAX_ATTEMPTS, Record
 from meshcache.memoized.scopes import Scope, Scopes, framework
 from meshcache.model import UNSET
@@ -124,10 +125,24 @@ class Adoption:
         is_first = not added.issubset(self._shared)
         self._node_id, self._shared = runtime.me.node_id, scopes.adopted
         runtime.dependencies.add_scopes(self.region.name, scopes.list_names())
-        if is_first and not (yield from self.aliases.is_new(runtime)):
+        if is_first and (yield from self._may_have_unwatched_results(runtime, added)):
             with suppress(PeerUnavailable):  # The engine keeps trying.
                 yield from clear(self.region, runtime)
         return scopes.adopted != before
+
+    def _may_have_unwatched_results(
+        self, runtime: Runtime, added: set[str]
+    ) -> Steps[bool]:
+        """Return whether a result may depend on an *added* scope that its key lacks."""
+        if (yield from self.aliases.is_new(runtime)):
+            return False
+        read = framework.read_earlier
+        if read is None or self.scopes.declared or added != {read(UNSET)[0].name}:
+            return True
+        usage = yield from self.aliases.synchronize(runtime)
+        if usage is None or usage.is_full:
+            return True
+        return SET_BY_HAND in usage.flags or not usage.has_earlier_scopes
 
     def _merge_record(self, runtime: Runtime) -> Steps[set[str]]:
         """Return the names that this process has added to the record."""

@@ -4,6 +4,7 @@ import asyncio
 import sys
 import tempfile
 import threading
+from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import product
 from zoneinfo import ZoneInfo
@@ -191,6 +192,90 @@ def async_callers_have_the_tenant_of_the_orm_s_thread(folder):
         forget()
         assert {} == cache.get_many([*"abcd"])
     assert 4 == len(loads)
+
+
+def define_async_functions(price):
+    @meshcache.memoize(name="one", identity="code")
+    async def one():
+        return price()
+
+    @meshcache.memoize_many(name="many", identity="code")
+    async def many(keys):
+        return dict.fromkeys(keys, price())
+
+    return one, many
+
+
+def asyncio_run_has_the_tenant_of_its_caller_s_thread(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+    one, many = define_async_functions(lambda: loads.append(1) or tenant.name)
+    for tenant.name in "abab":
+        assert tenant.name == asyncio.run(one()) == asyncio.run(many([1]))[1]
+    assert 4 == len(loads)
+
+
+def sync_view_under_asgi_may_use_asyncio_run(folder):
+    configure(folder, make_key)
+    one, _ = define_async_functions(lambda: 5)
+
+    async def fetch():
+        async with asyncio.timeout(20):
+            await cache.aset("a", 1)
+            day = await cache.aget_or_set("b", ZoneInfo("UTC"))
+            return await one(), await cache.aget("a"), day.key
+
+    async def request():
+        async with ThreadSensitiveContext():
+            return await sync_to_async(lambda: asyncio.run(fetch()))()
+
+    assert (5, 1, "UTC") == asyncio.run(request())
+
+
+def invalidation_that_is_cancelled_while_the_orm_s_thread_is_busy_finishes(folder):
+    configure(folder, make_key)
+    prices, is_free = [1], threading.Event()
+    one, many = define_async_functions(lambda: prices[-1])
+
+    async def read():
+        return [await one(), await many([1]), await cache.aget("a")]
+
+    async def request():
+        await cache.aset("a", 1)
+        assert [1, {1: 1}, 1] == await read()
+        prices.append(2)
+        query = asyncio.create_task(sync_to_async(is_free.wait)(20))
+        writes = one.ainvalidate(), many.ainvalidate(1), cache.adelete("a")
+        tasks = [*map(asyncio.create_task, writes)]
+        await asyncio.sleep(0)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        is_free.set()
+        await query
+        async with asyncio.timeout(20):
+            while await read() != [2, {1: 2}, None]:  # noqa: ASYNC110 - a poll
+                await asyncio.sleep(0.02)
+
+    asyncio.run(request())
+
+
+def function_may_fall_back_to_its_result_in_another_language(folder):
+    configure(folder)
+    fallbacks = {"de-at": "de", "de": "en", "fr": "fr"}
+
+    def translate():
+        if (fallback := fallbacks.get(translation.get_language())) is None:
+            return "tea"
+        with translation.override(fallback):
+            return cached()
+
+    cached = memoize(translate)
+    with translation.override("de-at"):
+        assert "tea" == cached()
+    cached = memoize(translate)
+    with translation.override("fr"), suppress(meshcache.RecursiveLoad):
+        raise AssertionError(cached())
 
 
 def async_methods_store_lazy_query_sets(folder):

@@ -331,6 +331,20 @@ def test_refresh_stores_its_result_in_a_scope_that_it_has_just_read():
     assert ("b", 1) == reports.read("b")
 
 
+def test_call_that_does_not_read_an_adopted_scope_needs_no_valid_value():
+    shop = Shop()
+    menu = meshcache.memoize(name="menu", identity="code")(
+        lambda is_member: shop.function(1) if is_member else "log in"
+    )
+    with serve("a"):
+        menu(1)
+
+    with serve(object()):
+        assert "log in" == menu(0)
+        with pytest.raises(KeyRefused):
+            menu(1)
+
+
 def test_result_built_on_a_call_without_its_scope_is_not_stored():
     shop = Shop()
     outer = meshcache.memoize(name="outer", identity="code")(lambda: shop.function(1))

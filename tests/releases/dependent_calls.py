@@ -57,6 +57,8 @@ mixed = memoize("mixed", lambda teas: query(0))
 shared = memoize("shared", query, **SHARED)
 flagged = memoize("flagged", query, **SHARED)
 spoken = memoize("spoken", lambda tea: (translation.get_language(), query(tea)))
+owned = []
+total = memoize("total", lambda tea: scoped(tea))  # noqa: PLW0108
 outer = memoize("outer", lambda: shared(4), **SHARED)
 many = cache.memoize_many(name="many", identity="code")(
     lambda teas: {tea: query(tea) for tea in teas}
@@ -101,6 +103,17 @@ def read(name):
         with translation.override(language):
             prices.update(READS[name]())
     return sorted(prices)
+
+
+def define_owned(number):
+    options = {"fill": "owner", "version": number}
+    owned.append(memoize("owned", lambda tea: translation.get_language(), **options))
+    return owned[-1]
+
+
+def call_in(language, function, *teas):
+    with translation.override(language):
+        return [*map(function, teas)]
 
 
 def speak(language):

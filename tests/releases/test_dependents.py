@@ -90,3 +90,41 @@ def test_no_release_serves_the_other_s_result_in_another_language(start, previou
     for application in (*both, *both):
         for language in ("en", "de", "en-us", "fr"):
             assert language == application(f"site.speak({language!r})")
+
+
+def test_results_that_have_their_language_outlive_its_adoption(start, previous):
+    old = deploy(start, previous)
+    old("site.call_in('de', site.spoken, 1), site.call_in('de', site.scoped, 1)")
+    new = deploy(start, CHECKOUT)
+    settle(old, new)
+    set_price(1, new)
+
+    prices = new("[price for _, price in site.call_in('de', site.spoken, 2, 1)]")
+    assert [1, 0] == prices
+
+    # A look for such results does not make the caller's result vary.
+    assert [1] == new("site.call_in('de', site.total, 2)")
+    assert 1 == new("site.total.peek(2)")
+
+
+def test_result_from_set_goes_when_its_function_adopts_the_language(start, previous):
+    old = deploy(start, previous)
+    old("site.call_in('de', site.spoken, 1)")
+    setter, loader = deploy(start, CHECKOUT), deploy(start, CHECKOUT)
+    settle(old, setter, loader)
+    setter("site.spoken.set(('en-us', 0), 4)")
+
+    loader("site.call_in('de', site.spoken, 2)")
+
+    assert "de" == setter("site.speak('de')")
+
+
+@pytest.mark.release
+def test_owner_of_the_previous_release_loads_in_no_other_language(start, previous):
+    new, old = (deploy(start, each, own_host=True) for each in (CHECKOUT, previous))
+    settle(new, old)
+
+    for tea in range(16):  # A new function each, so that none has adopted the language.
+        define = f"site.define_owned({tea})"
+        old(f"{define}(-1)")
+        assert ["de"] == new(f"site.call_in('de', {define}, {tea})")

@@ -14,14 +14,17 @@ from functools import cache, partial
 from types import ModuleType
 from typing import Any, Final, final
 
-from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.signals import setting_changed
 from django.utils import timezone
 from django.utils.module_loading import import_string
 from django.utils.translation import get_language, trans_real
 
-from meshcache.integrations.backends.django_threads import use_own_thread
+from meshcache.integrations.backends.django_threads import (
+    call_in_thread,
+    has_request_thread,
+    use_own_thread,
+)
 from meshcache.logs import Logger
 from meshcache.memoized.scopes import framework
 from meshcache.model import UNSET
@@ -62,10 +65,18 @@ def _list_key_functions() -> list[Any]:
     return [*filter(None, dict.fromkeys(each.get("KEY_FUNCTION") for each in aliases))]
 
 
-@sync_to_async
-def _call_in_thread(read: Callable[[], object]) -> object:
-    """Call *read* in the thread of the ORM, whose `connection` may have the tenant."""
-    return read()
+async def _read_for_task(read: Callable[[], object]) -> object:
+    """Return the tenant of the ORM's thread, and the task's own if that may count.
+
+    Under a plain `asyncio.run`, the caller may have set a thread-local in either.
+    """
+    tenant = await call_in_thread(read)
+    if has_request_thread():
+        return tenant
+    own = read()
+    if own == tenant or type(own) is Unreadable:
+        return tenant
+    return own if type(tenant) is Unreadable else repr((tenant, own))
 
 
 # --- the language and the time zone --------------------------------------------------
@@ -167,7 +178,7 @@ def _has_local(module: ModuleType) -> bool:
 
 def _read_earlier_scope(tenants: int, tenant: object) -> ScopeValue:
     """Return the language's reader, and the scope of 0.12 under `LocaleMiddleware`."""
-    language = get_language()
+    language = _language.read_value()  # An enclosing load need not depend on it.
     if not tenants:
         return _language, language
     listed = repr([tenant]) if tenants == 1 else str(tenant)
@@ -182,7 +193,7 @@ def _follow_settings(setting: str = "CACHES", **_: Any) -> None:
         has_one = len(functions) == 1
         read = _read_tenant if has_one else _read_tenants
         bound = partial(read, functions[0] if has_one else functions)
-        tenant = ScopeReader("tenant", bound, in_thread=_call_in_thread)
+        tenant = ScopeReader("tenant", bound, in_thread=_read_for_task)
     framework.set_tenant(tenant)
     # With the default LANGUAGES, a job has "en-us" where a request has "en".
     code = settings.LANGUAGE_CODE

@@ -12,29 +12,38 @@ The second lease begins too late to notice what was invalidated during the load.
        invalidated. This host's marks tell the same of the calls since they were read.
 
 From step 2 on, an invalidation reaches the second lease.
+
+The store lets no marker replace an entry, such as a stale result. That entry is deleted
+instead, so that the next load can be stored.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import Envelope, Kind
 from meshcache.codec.failure import ABSENT_FAILURE, encode_failure
+from meshcache.errors import PeerUnavailable
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.lease import Absent, PendingLoad, acquire, fail_loads
 from meshcache.operations.reads import UNSTORED, CachedValue
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import Steps
+from meshcache.operations.writes import write_one
 from meshcache.results import Granted, LoadKey, ReadResult
 from meshcache.runtime.loading.chain import ActiveLoad
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.record import Entry
+from meshcache.wire.messages import Change, Verb
 
 MIN_WAIT: Final = 0.001
 """The shortest `wait_timeout`, since 0 is off."""
 MARKER_MS: Final = 5000
+HEAD_START: Final = 0.02
+"""Seconds for which a reader of a marker leaves the second lease to its writer."""
 
 Place = tuple[object, LoadKey, StorePolicy]
 """Where and how a result is stored, beginning with its key in the near cache."""
@@ -73,6 +82,10 @@ def move_result(
             active.tag_hashes.update(op.tags)
             return (yield from second.complete(value, seconds, active))
         yield from fail_loads([second], Absent(), active)
+        if entry is not None and entry.version == first.op.newer_than:
+            deletion = Change(first.op.key, b"", 0, when=entry.version)
+            with suppress(PeerUnavailable):
+                yield from write_one(region, runtime, Verb.SET, deletion)
     return CachedValue(value, Age.FRESH, UNSTORED)
 
 

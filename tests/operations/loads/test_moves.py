@@ -74,6 +74,21 @@ def test_such_a_load_is_stored_with_other_options(solo, name, options):
     assert team.page(0) == team.page.peek(0)
 
 
+def test_stale_result_of_such_a_load_does_not_stay(solo, name, until):
+    cache, numbers = solo.cache(name), count(1)
+    post = cache.memoize(name="post", identity="code")(lambda number: number)
+
+    @cache.memoize(name="newest", identity="code", ttl=0.01, stale=3600)
+    def newest():
+        number = next(numbers)
+        post.set(number, number)
+        return post(number)
+
+    assert 1 == newest()
+
+    until(lambda: newest() > 1)
+
+
 @pytest.mark.parametrize(
     ("moment", "write"),
     [
