@@ -17,22 +17,8 @@ for module in ("django", "sqlalchemy", "fastapi", "httpx", "aiosqlite"):
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
-# The parts that the cache does not pass yet. To switch one on, delete its line.
-SWITCHED_OFF = {
-    "snapshots",
-}
 ORMS = "django", "sqlalchemy"
 SERVERS = {"postgresql": "postgres", "mariadb": "mariadbd"}
-
-
-def list_active_parts(orm):
-    return [part for part in list_parts(orm) if part not in SWITCHED_OFF]
-
-
-def join_active_parts(orm):
-    """Return them as one, without the first of each pair that is switched off."""
-    apart = {name.partition("+")[0] for name in SWITCHED_OFF}
-    return "+".join(part for part in list_parts(orm) if part not in apart)
 
 
 def run_oracle(orm, parts, options):
@@ -51,7 +37,7 @@ def run_oracle(orm, parts, options):
 
 @pytest.mark.parametrize("orm", ORMS)
 def test_answers_are_right_and_no_load_is_needless(orm):
-    run_oracle(orm, [*list_active_parts(orm), join_active_parts(orm)], "--seeds 0")
+    run_oracle(orm, [*list_parts(orm), "all"], "--seeds 0")
 
 
 @pytest.mark.release
@@ -59,9 +45,6 @@ def test_answers_are_right_and_no_load_is_needless(orm):
     ("orm", "part"), [(orm, part) for orm in ORMS for part in list_parts(orm)]
 )
 def test_each_part_passes_with_more_seeds(orm, part):
-    if part in SWITCHED_OFF and os.environ.get("CI"):
-        pytest.skip("this part is switched off")
-
     run_oracle(orm, [part], "--seeds 1-5")
 
 
@@ -71,7 +54,7 @@ def test_each_part_passes_with_more_seeds(orm, part):
 def test_all_parts_pass_on_a_database_server(orm, database):
     if not find_program(SERVERS[database]):
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {database}")
-    parts = [*list_active_parts(orm), join_active_parts(orm)]
+    parts = [*list_parts(orm), "all"]
 
     run_oracle(orm, parts, f"--seeds 0-1 --database {database}")
 
@@ -79,4 +62,4 @@ def test_all_parts_pass_on_a_database_server(orm, database):
 @pytest.mark.release
 @pytest.mark.parametrize("orm", ORMS)
 def test_all_parts_pass_on_three_hosts_of_which_one_dies(orm):
-    run_oracle(orm, [join_active_parts(orm)], "--seeds 0-3 --length 30 --hosts 3")
+    run_oracle(orm, ["all"], "--seeds 0-3 --length 30 --hosts 3")

@@ -96,6 +96,19 @@ def test_a_writer_without_the_function_invalidates_it(run):
     assert ["0", "0", "1"] == run(code).stdout.split()
 
 
+@pytest.mark.parametrize("use", ["define_count()", "meshcache.start()"])
+def test_a_disabled_writer_invalidates_a_lingering_store(run, monkeypatch, use):
+    monkeypatch.setenv("MESHCACHE_LINGER", "60")
+    assert "0\n" == run("print(define_count()())").stdout
+    assert "0\n" == run("print(define_count().peek())").stdout
+
+    with monkeypatch.context() as patch:
+        patch.setenv("MESHCACHE_DISABLE", "1")
+        run(f"{use}; add_tea()")
+
+    assert "1\n" == run("print(define_count()())").stdout
+
+
 def test_a_write_starts_no_node_in_a_project_without_depends_on(run):
     code = """
         meshcache.memoize(name="unused")(lambda: 1)

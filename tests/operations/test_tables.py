@@ -16,7 +16,9 @@ from meshcache.integrations.orm.statements import Effect, WrittenTables
 from meshcache.operations import tables
 from meshcache.operations.readers import readers
 from meshcache.operations.steps import run
-from meshcache.operations.writes import delete_many
+from meshcache.operations.writes import delete_many, write_one
+from meshcache.wire.fields import NO_EXPIRY
+from meshcache.wire.messages import Change, Verb
 from meshcache.wire.requests import INVALIDATE, WRITE
 
 pytestmark = pytest.mark.slow
@@ -127,6 +129,37 @@ def test_a_lost_record_costs_hits_and_no_invalidation(node, read, is_read_again)
         read("cup")
 
     write("tea")
+
+    assert MISSING is read.peek("tea")
+    read("tea")
+    write("visit")
+    assert "tea" == read.peek("tea")
+
+
+def replace_record(node, record):
+    """Do what the end of a split does, if the other side's record stays."""
+    region = tables.records[node].region
+    runtime = region.attached()
+    item = Change(region.locate_key(runtime, "tables")[0], record.encode(), NO_EXPIRY)
+    run(runtime, write_one(region, runtime, Verb.SET, item))
+
+
+@pytest.mark.parametrize("is_added_again", [False, True])
+def test_a_record_from_a_split_costs_hits_and_no_invalidation(
+    node, read, is_added_again
+):
+    read("cup")
+    before = tables.records[node].written.record
+    read("tea")
+    readings = (
+        tables.records[node].written.record if is_added_again else before
+    ).readings
+    changes = {*before.changes, "theirs"}
+    replace_record(
+        node, tables.Record(before.life, readings, changes, is_complete=True)
+    )
+
+    write("visit")
 
     assert MISSING is read.peek("tea")
     read("tea")

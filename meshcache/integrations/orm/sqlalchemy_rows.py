@@ -14,7 +14,7 @@ from itertools import dropwhile, takewhile
 from traceback import walk_stack
 from typing import Any, Final
 
-from sqlalchemy import BindParameter, Connection, Integer, Table, event, inspect
+from sqlalchemy import BindParameter, Connection, Integer, Table, event, inspect, select
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.orm.session import _sessions
 from sqlalchemy.sql import operators
@@ -123,24 +123,32 @@ def _imitate_row(
     return None
 
 
-def _record_row(
+def _record_row(mapper: Mapper[Any], connection: Connection, identity: Any) -> None:
+    _record_rows(mapper, connection, [identity], may_be_absent=False)
+
+
+def _record_rows(
     mapper: Mapper[Any],
     connection: Connection,
-    identity: Any,
+    identities: Sequence[Any],
     *,
-    may_be_absent: bool = False,
+    may_be_absent: bool,
 ) -> None:
-    """Record the calls that depend on a row, as the database has it now.
+    """Record the calls that depend on some rows, as the database has them now.
 
     The flushed object may be outdated or expired, and may hold SQL expressions.
     """
 
     def read_rows(dependency: Dependency) -> Iterator[Any]:
-        if (bare := _imitate_row(dependency, mapper, identity)) is not None:
-            yield bare
+        bare = [_imitate_row(dependency, mapper, each) for each in identities]
+        if all(row is not None for row in bare):
+            yield from bare
             return
         with Session(connection, join_transaction_mode="rollback_only") as reader:
-            if (row := reader.get(mapper, identity)) is not None:
+            if len(identities) > 1:  # Their primary key has one column.
+                keys = mapper.primary_key[0].in_([key for (key,) in identities])
+                yield from reader.scalars(select(mapper).where(keys)).unique().all()
+            elif (row := reader.get(mapper, identities[0])) is not None:
                 yield row
 
     if is_autocommit(connection):  # Each statement invalidates all results.
@@ -148,7 +156,8 @@ def _record_row(
     transaction = open_transaction(connection)
     for dependency in get_schema().list_narrowed(list_tables(mapper)):
         calls = None
-        if identity is not None and issubclass(mapper.class_, list_classes(dependency)):
+        is_listed = issubclass(mapper.class_, list_classes(dependency))
+        if is_listed and None not in identities:
             calls = transaction.find_calls(dependency, partial(read_rows, dependency))
         transaction.add(dependency, calls if may_be_absent else calls or None)
 
@@ -187,15 +196,15 @@ def _wrap_execute(execute: Method) -> Method:
         rows = None
         with suppress(AttributeError, TypeError, ValueError):  # An unusual statement.
             rows = None if is_flushed else _find_rows(statement, parameters)
-        for mapper, key in rows or ():
-            _record_row(mapper, connection, key, may_be_absent=True)
+        if rows is not None:
+            _record_rows(rows[0], connection, rows[1], may_be_absent=True)
         report_rows(connection, is_reported=is_flushed or rows is not None)
         try:
             result = execute(connection, statement, parameters, *args, **kwargs)
         finally:
             report_rows(connection, is_reported=False)
-        for mapper, key in rows if rows and statement.is_update else ():
-            _record_row(mapper, connection, key, may_be_absent=True)
+        if rows is not None and statement.is_update:
+            _record_rows(rows[0], connection, rows[1], may_be_absent=True)
         return result
 
     return report_statement
@@ -203,7 +212,7 @@ def _wrap_execute(execute: Method) -> Method:
 
 def _find_rows(
     statement: Any, parameters: Sequence[Mapping[str, Any]]
-) -> list[tuple[Mapper[Any], tuple[Any]]] | None:
+) -> tuple[Mapper[Any], list[tuple[Any]]] | None:
     """Return the rows to which an update or delete is limited, if their keys stay."""
     table: Table = statement.table._deannotate()  # noqa: SLF001
     mappers = [each for each in list_mappers() if table in each.tables]
@@ -231,7 +240,7 @@ def _find_rows(
         elif condition.operator is not operators.eq:
             continue
         if len(keys) <= _MAX_ROWS and None not in keys:
-            return [(mapper, (key,)) for key in keys]
+            return mapper, [(key,) for key in keys]
     return None
 
 

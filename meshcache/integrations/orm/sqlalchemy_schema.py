@@ -69,10 +69,8 @@ def get_schema() -> Schema:
         for mapper in _iter_mappers(dependency):
             for name in list_tables(mapper):
                 schema.add_listed(name, dependency)
-            for link in _iter_link_tables(mapper):
-                schema.links.setdefault(normalize_table(link.name), set()).add(
-                    dependency
-                )
+                for link in _iter_link_tables(mapper):
+                    schema.add_link(normalize_table(link.name), name, dependency)
     for each in metadata:
         for table in list(each.tables.values()):
             _add_table(schema, table)

@@ -27,8 +27,8 @@ FINDINGS = "wrong answers", "needless loads", "errors"
 class Run:
     """One history, with both sides of the oracle."""
 
-    def __init__(self, plan, orm):
-        self._plan, self.ledger = plan, Ledger(plan, orm)
+    def __init__(self, plan, orm, database):
+        self._plan, self.ledger = plan, Ledger(plan, orm, database)
         self._log = []
         self.totals, self.reports = Counter(), {}
 
@@ -42,13 +42,13 @@ class Run:
             for step in steps:
                 try:
                     host = places.get(step.actor) or random.choice(hosts)
-                    self._judge(step, host.call("take", step))
+                    self._judge(step, host, host.call("take", step))
                 except HostFailed as error:
                     self._log.append((step, []))
                     self._report("errors", str(error), [], len(self._log) - 4)
                     return
 
-    def _judge(self, step, outcome):
+    def _judge(self, step, host, outcome):
         loads = [event[1:3] for event in outcome.events if event[0] == "load"]
         self._log.append((step, loads))
         self.totals["loads"] += len(loads)
@@ -57,7 +57,8 @@ class Run:
             functions = self._plan.functions[step.arguments[0]].list_functions()
             text = f"it got {outcome.answer}, and without the cache {outcome.expected}"
             self._report("wrong answers", text, functions, 0)
-        for result in self.ledger.follow(len(self._log) - 1, step, outcome.events):
+        index = len(self._log) - 1
+        for result in self.ledger.follow(index, step, outcome.events, host):
             function, number, _ = result.call
             text = (
                 f"{function.name}({number!r}) was loaded again after step {result.step}"
@@ -115,7 +116,7 @@ def check_part(options, database, name):
     for seed in options.seeds:
         database.reset()
         plan = Plan(parts, seed)
-        run = Run(plan, options.orm)
+        run = Run(plan, options.orm, options.database)
         try:
             with start_hosts(options, database, plan) as hosts:
                 run.play(hosts, options.length)

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 from .plans import Caller, Function
 
+MAX_HELD = 256
+
 
 class Excuse(Enum):
     """Why a result may be loaded again: a page of the manual, and its rule."""
@@ -62,6 +64,14 @@ class Excuse(Enum):
         "reference/api/orm.md",
         "A load is not stored if its snapshot or objects are older than its tables.",
     )
+    FIRST_SNAPSHOT = (
+        "reference/api/orm.md",
+        "A function's first loads from a snapshot in a process may not be stored.",
+    )
+    FULL_TRANSACTION = (
+        "reference/api/orm.md",
+        "A transaction holds at most 256 results until its commit.",
+    )
     SAME_BATCH = (
         "reference/api/functions.md",
         "The keys of one load of a batch may share what that load has read.",
@@ -94,6 +104,9 @@ class Transaction:
     results: list = field(default_factory=list)
     # The tables that others have changed since it began.
     outdated: set = field(default_factory=set)
+    # The functions that it has loaded from its snapshot, and the number of its loads.
+    readers: set = field(default_factory=set)
+    loads: int = 0
 
 
 @cache
@@ -122,16 +135,22 @@ def find_tables(function):
 class Ledger:
     """Follows the steps of a history. Its public methods are their actions."""
 
-    def __init__(self, plan, orm):
+    def __init__(self, plan, orm, database):
         self._orm = orm
+        self._has_snapshots = bool(plan.parts & {"snapshots", "held"}) or (
+            (orm, database) == ("sqlalchemy", "mariadb")
+        )
+        self._snapshot_readers = set()
         self._functions = plan.functions
         self._results = defaultdict(list)
         self._transactions = {}
         # A load that does not use the cache may or may not teach it a scope.
         self._possible_scopes = {each: each.declared for each in plan.list_all()}
-        # What a page has in its URL keeps callers apart, but is no scope of that page.
         self._known_scopes = {
-            each: set() if each.is_page else each.declared for each in plan.list_all()
+            each: self._list_first_scopes(each) for each in plan.list_all()
+        }
+        self._readable_scopes = {
+            each: self._list_first_scopes(each) for each in plan.list_all()
         }
         self._read_tables, self._recorded_tables = set(), set()
         self._has_lost_host = False
@@ -139,7 +158,15 @@ class Ledger:
         self._step = 0
         self.excuses = Counter()
 
-    def follow(self, index, step, events):
+    def _list_first_scopes(self, function):
+        # What a page has in its URL keeps callers apart, but is no scope of that page.
+        if function.is_page or function.option == "shared":
+            return set()
+        # The tenant of KEY_FUNCTION is not the same scope as the variable.
+        given = () if self._orm == "django" else function.given
+        return {*given, function.option} - {None}
+
+    def follow(self, index, step, events, host):
         """Return the results that this step has loaded although they were owed."""
         self._step = index
         caller = next((x for x in step.arguments if isinstance(x, Caller)), None)
@@ -151,14 +178,18 @@ class Ledger:
         ]
         loads = [call for kind, call in events if kind == "load"]
         learners = self._learn_scopes(step.actor, loads)
+        unstored = dict.fromkeys(
+            self._list_first_readers(step.actor, loads, host), Excuse.FIRST_SNAPSHOT
+        )
+        unstored |= dict.fromkeys(learners, Excuse.NEW_SCOPE)
         needless = []
         for kind, call in events:
             if kind == "set":
                 name, number = call.function.name, call.number
                 self.invalidate(step.actor, name, "set", caller, number)
-                self._enter(step.actor, call, caller, learners)
+                self._enter(step.actor, call, caller, unstored)
             elif kind == "loaded":
-                self._enter(step.actor, call, caller, learners)
+                self._enter(step.actor, call, caller, unstored)
             elif result := self._find_owed(step.actor, call, caller):
                 needless.append(result)
         return needless
@@ -196,6 +227,7 @@ class Ledger:
 
     def commit(self, actor):
         transaction = self._transactions.pop(actor)
+        self._snapshot_readers |= transaction.readers
         for result in transaction.results:
             self._results[result.call].append(result)
         self._forget(transaction.invalidated, Excuse.REPEATED)
@@ -204,6 +236,7 @@ class Ledger:
 
     def roll_back(self, actor):
         transaction = self._transactions.pop(actor)
+        self._snapshot_readers |= transaction.readers
         self._forget(transaction.invalidated, Excuse.REPEATED)
         if self._orm == "sqlalchemy":
             for write in transaction.writes:
@@ -243,24 +276,39 @@ class Ledger:
             if function.option == "shared":
                 continue
             known = set(function.list_observed(int(number)))
-            possible = set(known)
+            possible, readable = set(known), set(known)
             for source, _ in function.sources:
                 known |= self._known_scopes[source]
                 possible |= self._possible_scopes[source]
-            if not possible <= self._known_scopes[function]:
+                readable |= self._readable_scopes[source]
+            if not readable <= self._known_scopes[function]:
                 learners.add(function)
             self._possible_scopes[function] |= possible
+            self._readable_scopes[function] |= readable
             if actor not in self._transactions:
                 self._known_scopes[function] |= known
         if learners:
             self._forget({("function", each) for each in learners}, Excuse.NEW_SCOPE)
         return learners
 
+    def _list_first_readers(self, actor, loads, host):
+        """Return the functions that no earlier snapshot on this host has served."""
+        transaction = self._transactions.get(actor)
+        if transaction is None or not self._has_snapshots:
+            return set()
+        readers = {
+            (function, host, transaction.has_written)
+            for function, _, _ in loads
+            if function.tables and not self._is_bypassed(actor, function)
+        }
+        transaction.readers |= readers
+        return {function for function, *_ in readers - self._snapshot_readers}
+
     def _is_bypassed(self, actor, function):
         transaction = self._transactions.get(actor, Transaction())
         return not transaction.bypassed.isdisjoint(function.list_functions())
 
-    def _enter(self, actor, call, caller, learners):
+    def _enter(self, actor, call, caller, unstored):
         function, result = call.function, Result(call, caller, self._step)
         transaction = self._transactions.get(actor, Transaction())
         if self._is_bypassed(actor, function):
@@ -268,8 +316,11 @@ class Ledger:
             return
         if function.has_depends_on:
             self._read_tables |= find_tables(function)
-        if not learners.isdisjoint(function.list_functions()):
-            self._last_excuses[call] = Excuse.NEW_SCOPE
+        transaction.loads += transaction.has_written
+        if excuses := [unstored[x] for x in function.list_functions() if x in unstored]:
+            self._last_excuses[call] = excuses[0]
+        elif transaction.loads > MAX_HELD:
+            self._last_excuses[call] = Excuse.FULL_TRANSACTION
         elif transaction.outdated & find_tables(function):
             self._last_excuses[call] = Excuse.OLD_ROWS
         elif transaction.has_written:
