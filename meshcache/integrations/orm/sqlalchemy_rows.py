@@ -158,7 +158,8 @@ def _record_rows(
         calls = None
         is_listed = issubclass(mapper.class_, list_classes(dependency))
         if is_listed and None not in identities:
-            calls = transaction.find_calls(dependency, partial(read_rows, dependency))
+            read = partial(read_rows, dependency)
+            calls = transaction.find_calls(dependency, len(identities), read)
         transaction.add(dependency, calls if may_be_absent else calls or None)
 
 
