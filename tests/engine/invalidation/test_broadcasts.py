@@ -51,6 +51,20 @@ def test_healthy_hosts_get_two_direct_requests_and_log_the_records(
     assert received == read_log(mesh, 1) == read_log(mesh, 2)
 
 
+@pytest.mark.parametrize(("ahead", "rounds"), [(0.0, 2), (0.005, 2), (2.0, 3)])
+def test_backups_need_a_third_round_only_if_a_clock_is_far_ahead(
+    world, kind, ahead, rounds
+):
+    mesh = fill(world(replicas=1, skew={"host-2": ahead}), 3, 3)
+    ownership = mesh.simulator.seats[0].machine.ownership
+    mesh.simulator.advance_until(lambda: ownership.awaits_backups, within=30.0)
+
+    call(mesh, 0, *INVALIDATIONS[kind], mode="raise")
+
+    assert 2 * rounds == mesh.requests[INVALIDATE]
+    assert [0, 0, 0] == [count_old(mesh, node) for node in range(3)]
+
+
 def test_only_the_first_call_after_a_quiet_time_needs_the_engine(
     world, by_engine, kind
 ):

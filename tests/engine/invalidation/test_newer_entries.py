@@ -235,16 +235,20 @@ def test_a_returning_host_drops_old_entries_although_its_clock_is_ahead(
 
 
 @pytest.mark.parametrize(
-    ("kind", "ahead"),
-    [("tag", "host-0"), pytest.param("clear", "host-1", marks=pytest.mark.release)],
+    ("kind", "skew"),
+    [
+        ("tag", {"host-0": 2.0}),
+        ("tag", {"host-0": 0.005}),  # Two rounds are enough.
+        pytest.param("clear", {"host-1": 2.0}, marks=pytest.mark.release),
+    ],
 )
 @pytest.mark.parametrize(
     "is_direct", [True, pytest.param(False, marks=pytest.mark.release)]
 )
 def test_a_backup_whose_clock_is_ahead_keeps_the_writes_after_an_invalidation(
-    world, monkeypatch, kind, ahead, is_direct
+    world, monkeypatch, kind, skew, is_direct
 ):
-    mesh = start(world, replicas=1, skew={ahead: 2.0})
+    mesh = start(world, replicas=1, skew=skew)
     if not is_direct:
         monkeypatch.setattr(broadcasts, "_send_directly", lambda *_: iter(()))
     invalidate(mesh, "host-1", kind)
