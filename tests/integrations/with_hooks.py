@@ -5,16 +5,16 @@ python with_hooks.py ORM MODULE [ARGUMENT...]
 
 from __future__ import annotations
 
-import os
 import runpy
 import sys
 from importlib import import_module
+from pathlib import Path
 from uuid import uuid4
 
 
 def main() -> None:
     orm, module = sys.argv[1:3]
-    sys.argv[:3], sys.path[0] = [module], os.getcwd()
+    sys.argv[:3], sys.path[0] = [module], str(Path.cwd())
     import meshcache
 
     meshcache.start(cluster=f"hooks-{uuid4().hex[:12]}", linger=0)
