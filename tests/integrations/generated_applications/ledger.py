@@ -152,6 +152,7 @@ class Ledger:
         self._readable_scopes = {
             each: self._list_first_scopes(each) for each in plan.list_all()
         }
+        self._page_scopes = defaultdict(set)  # Each process learns those itself.
         self._read_tables, self._recorded_tables = set(), set()
         self._has_lost_host = False
         self._last_excuses = {}
@@ -177,7 +178,7 @@ class Ledger:
             for kind, name, number, sheet in events
         ]
         loads = [call for kind, call in events if kind == "load"]
-        learners = self._learn_scopes(step.actor, loads)
+        learners = self._learn_scopes(step.actor, loads, host)
         unstored = dict.fromkeys(
             self._list_first_readers(step.actor, loads, host), Excuse.FIRST_SNAPSHOT
         )
@@ -268,7 +269,7 @@ class Ledger:
         for transaction in self._transactions.values():
             transaction.results = [x for x in transaction.results if stays(x.call)]
 
-    def _learn_scopes(self, actor, loads):
+    def _learn_scopes(self, actor, loads, host):
         """Return the functions that may have been seen to read a further scope."""
         learners = set()
         order = list(self._functions.values())
@@ -281,12 +282,15 @@ class Ledger:
                 known |= self._known_scopes[source]
                 possible |= self._possible_scopes[source]
                 readable |= self._readable_scopes[source]
-            if not readable <= self._known_scopes[function]:
+            learnt = self._known_scopes[function]
+            if function.is_page:
+                learnt = self._page_scopes[function, host]
+            if not readable <= learnt:
                 learners.add(function)
             self._possible_scopes[function] |= possible
             self._readable_scopes[function] |= readable
             if actor not in self._transactions:
-                self._known_scopes[function] |= known
+                learnt |= known
         if learners:
             self._forget({("function", each) for each in learners}, Excuse.NEW_SCOPE)
         return learners
