@@ -5,8 +5,9 @@ With `MESHCACHE_DISABLE`, a process opens no store. So each of its writes leaves
 cache's name chooses. The next process that finds the store unused removes the earlier
 entries of those caches. It also removes those with tags, which may be built on them.
 
-Sessions have a mark of their own, because Django keeps them in one cache with pages.
-Two names that share a slot cost hits, and never give an old value.
+Each session has a mark of its own, in the second half of the file, so that a command
+beside a live site does not log all users out. Two marks that share a slot cost entries,
+and never give an old value.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from xxhash import xxh3_64_intdigest
 from meshcache.clock import monotonic, time_ns, version_at
 from meshcache.codec.envelope import tags_of
 from meshcache.config.runtime_dir import is_secure
-from meshcache.hashing import PARTITIONS, key_hash, list_caches
+from meshcache.hashing import PARTITIONS, key_hash, list_caches, strip_variant
 from meshcache.logs import Logger
 from meshcache.store.accounts import is_session
 from meshcache.store.entries import Entries
@@ -35,7 +36,9 @@ from meshcache.store.store import Store
 MARKS_FILE: Final = "missed"
 TAGS_MARK: Final = b"tags"
 
+_SESSION_MARK: Final = b"session "
 _SLOTS: Final = 65_536
+"""In each half of the file."""
 _SLOT_BYTES: Final = 8
 _MARGIN_NS: Final = 60 * 10**9
 """A mark also covers somewhat later versions, since those can be ahead of the clock."""
@@ -46,8 +49,9 @@ _log = Logger("meshcache.store", defer=True)
 
 def mark_key(key: bytes) -> bytes:
     """Return the mark for a write of a full key."""
-    kind = b"session " if is_session(key) else b"key "
-    return kind + list_caches(key)[0]
+    if is_session(key):
+        return _SESSION_MARK + strip_variant(key)
+    return b"key " + list_caches(key)[0]
 
 
 def mark_cache(name: str) -> bytes:
@@ -56,7 +60,8 @@ def mark_cache(name: str) -> bytes:
 
 
 def _find_slot(mark: bytes) -> int:
-    return xxh3_64_intdigest(mark) % _SLOTS
+    first = _SLOTS if mark.startswith(_SESSION_MARK) else 0
+    return first + xxh3_64_intdigest(mark) % _SLOTS
 
 
 def write_marks(path: Path, marks: Iterable[bytes]) -> None:
@@ -86,7 +91,7 @@ def apply_marks(store: Store, folder: Path) -> None:
         data = (folder / MARKS_FILE).read_bytes()
     except FileNotFoundError:
         return
-    size = _SLOT_BYTES * _SLOTS
+    size = 2 * _SLOTS * _SLOT_BYTES
     versions = array("Q", data[:size].ljust(size, b"\0"))
     if removed := _remove_marked(store, versions):
         _log.warning(

@@ -102,6 +102,20 @@ def test_a_write_beside_the_last_worker_counts_at_the_next_start(settings, monke
     assert "page" in list_reloaded(settings | {"max_bytes": "16MB"}, "new")
 
 
+def test_a_disabled_command_beside_a_live_site_logs_no_other_user_out(
+    settings, monkeypatch
+):
+    def log_in_and_out(shop):
+        shop.default.add(f"{SESSION}-other", "visitor")
+        shop.default.delete(f"{SESSION}-other")
+
+    with Node(**settings) as node:
+        Shop(node, "old").read()
+        write_without_cache(monkeypatch, settings, log_in_and_out)
+
+    assert "session" not in list_reloaded(settings, "new")
+
+
 def test_a_disabled_process_creates_no_store(settings, monkeypatch, tmp_path):
     write_without_cache(monkeypatch, settings, WRITES["clear"][0])
 
