@@ -103,16 +103,21 @@ def test_explain_names_no_backup_without_replicas_or_other_hosts(make_pair, make
     assert () == make_node(replicas=1).explain("cache", "key").replicas
 
 
-def test_a_host_that_is_left_alone_reports_that_it_has_no_backups(make_pair, until):
-    def measure():
-        return measure_unprotected(new.members(), new.reports())
+@pytest.mark.parametrize("is_deploy", [True, False], ids=["deploy", "scale-down"])
+def test_a_lone_host_reports_missing_backups_unless_it_has_replaced_the_other(
+    make_node, until, is_deploy
+):
+    def measure(node):
+        return measure_unprotected(node.members(), node.reports())
 
-    old, new = make_pair(host_lane=False)
-    until(lambda: measure() == 0, 30)
+    old = make_node(host_lane=False).wait_ready()
+    new = make_node(host_lane=False).wait_ready(peers=1)
+    until(lambda: measure(new) == 0, 30)
+    leaver, survivor = (old, new) if is_deploy else (new, old)
 
-    old.stop()
+    leaver.stop()
 
-    until(lambda: measure() == 1, 30)
+    until(lambda: measure(survivor) == (None if is_deploy else 1), 30)
 
 
 def test_a_host_drops_the_backups_that_a_reload_turns_off(make_node, tmp_path, until):
