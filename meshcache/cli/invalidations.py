@@ -98,6 +98,8 @@ def _print_losses(losses: list[dict[str, Any]]) -> None:
         for loss in losses
     ]
     print_records(rows, "", as_json=False)
+    if len({loss["function"] for loss in losses}) < len(losses):
+        click.echo("\nA result counts for each of its causes, so rows can overlap.")
     if any(loss["kind"] == Kind.TABLE for loss in losses):
         click.echo(f"\n{_ADVICE}")
 
