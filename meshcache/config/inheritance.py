@@ -49,13 +49,36 @@ def export_settings(
     values = {name: getattr(config, name, value) for name, value in given.items()}
     if "seeds" in values:  # The child finds its parent's peers without a function.
         values["seeds"] = [seed for seed in config.seeds if isinstance(seed, str)]
-    rows = {n: [value, environ.get(PREFIX + n.upper())] for n, value in values.items()}
+    rows = _make_rows(values, environ)
     secrets = {name: rows.pop(name) for name in _SECRETS if values.get(name)}
     remove_settings(environ)
     environ[_SETTINGS] = json.dumps(rows)
     if secrets:
-        folder = list_directories(config.cluster, config.runtime_dir, environ)[0].parent
-        environ[_ENCRYPTED] = _encrypt(secrets, folder / _KEY_FILE)
+        environ[_ENCRYPTED] = _encrypt(secrets, config, environ)
+
+
+@hide_locals
+def renew_secrets(
+    environ: MutableMapping[str, str], given: Mapping[str, Any], config: Config
+) -> None:
+    """Encrypt the secrets again if their key is gone, or belongs to another user.
+
+    A server that begins as root has workers that cannot read root's key.
+    """
+    try:
+        if encrypted := environ.get(_ENCRYPTED):
+            _decrypt(encrypted)
+    except SecretsUnreadable:
+        values = {name: getattr(config, name) for name in _SECRETS if given.get(name)}
+        environ[_ENCRYPTED] = _encrypt(_make_rows(values, environ), config, environ)
+
+
+@hide_locals
+def _make_rows(
+    values: Mapping[str, Any], environ: Mapping[str, str]
+) -> dict[str, list[Any]]:
+    """Return each value with the variable that it overrides."""
+    return {n: [value, environ.get(PREFIX + n.upper())] for n, value in values.items()}
 
 
 def remove_settings(environ: MutableMapping[str, str]) -> dict[str, str]:
@@ -90,11 +113,17 @@ def inherit_settings(environ: Mapping[str, str]) -> dict[str, Any]:
 
 
 @hide_locals
-def _encrypt(rows: Mapping[str, list[Any]], path: Path) -> str:
+def _encrypt(
+    rows: Mapping[str, list[Any]], config: Config, environ: Mapping[str, str]
+) -> str:
+    """Encrypt with a key in the first usable directory; /dev/shm may be full."""
     nonce, data = os.urandom(_NONCE_BYTES), b""
-    with suppress(OSError, ConfigError):  # A child that needs them reports this.
-        _create_key(path)
-        data = _apply_key(path.read_bytes() + nonce, json.dumps(rows).encode())
+    for folder in list_directories(config.cluster, config.runtime_dir, environ):
+        path = folder.parent / _KEY_FILE
+        with suppress(OSError, ConfigError):  # A child that needs them reports this.
+            _create_key(path)
+            data = _apply_key(path.read_bytes() + nonce, json.dumps(rows).encode())
+            break
     return json.dumps([str(path.absolute()), nonce.hex(), data.hex()])
 
 

@@ -83,6 +83,41 @@ def test_secrets_reach_a_child_but_neither_its_environment_nor_a_file(tmp_path):
     assert meshcache.Config(**given) == meshcache.Config(**inherit_settings(environ))
 
 
+def test_secrets_reach_a_child_if_shared_memory_is_unusable(tmp_path, monkeypatch):
+    for name in "_SHARED_MEMORY", "_TMP":
+        (tmp_path / name).mkdir()
+        monkeypatch.setattr(
+            f"meshcache.config.runtime_dir.{name}", str(tmp_path / name)
+        )
+    (tmp_path / "_SHARED_MEMORY" / f"meshcache-{os.geteuid()}").touch()
+    environ = {}
+
+    export_settings(environ, SECRETS, meshcache.Config(**SECRETS))
+
+    assert SECRETS["secret"] == inherit_settings(environ)["secret"]
+
+
+WORKER = """
+import os, pathlib, subprocess, sys, meshcache
+
+meshcache.start(secret="s" * 32)
+prices = meshcache.Cache("prices")
+(key,) = pathlib.Path().rglob("*.key")
+key.unlink()  # A worker that runs as another user cannot read it either.
+if not os.fork():
+    prices.set("tea", 1)
+    code = "import meshcache; meshcache.Cache('prices').delete('tea')"
+    subprocess.run([sys.executable, "-c", code])
+    print("tea" in prices)
+    sys.exit()
+os.wait()
+"""
+
+
+def test_a_forked_worker_passes_the_secret_on_without_its_parents_key(run):
+    assert "False\n" == run(WORKER).stdout
+
+
 @pytest.mark.parametrize("key", [None, bytes(32)], ids=["removed", "replaced"])
 def test_a_child_that_cannot_read_the_secret_stays_out(run, tmp_path, key):
     given, environ = SECRETS | {"runtime_dir": str(tmp_path)}, {}
