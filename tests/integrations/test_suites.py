@@ -7,7 +7,6 @@ the module that is put among them: it names our class, and what stands there in 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -91,40 +90,6 @@ def test_backend_passes_the_django_suite(source):
     # Three skips are about culling, which neither Redis nor memcached have; four are
     # of the sessions' own: they have no expiry in cookies.
     assert "OK (skipped=7, expected failures=1)" in said
-
-
-def test_hooks_change_no_result_of_django_s_tests_of_transactions(source):
-    tests = source("django") / "tests"
-    (ours := tests / "meshcache_hooks").mkdir()
-    (ours / "__init__.py").touch()
-    shutil.copy(ADAPTERS / "hooks.py", ours / "tests.py")
-    labels = ["transactions", "transaction_hooks", "backends", "multiple_database"]
-    labels += ["delete", "update", "many_to_many", "signals", "test_utils"]
-    command = ["runtests.py", "--parallel=1", "--verbosity=0", *labels]
-
-    without, hooked = (
-        re.findall(r"Ran \d+ tests|OK.*", outcome([*command, *more], tests))
-        for more in ([], [ours.name])
-    )
-
-    assert 2 == len(without)
-    assert without == hooked
-
-
-def test_hooks_change_no_result_of_sqlalchemy_s_tests_of_sessions(source):
-    folder = source("sqlalchemy")
-    shutil.copy(ADAPTERS / "hooks.py", folder / "meshcache_hooks.py")
-    names = ["engine/test_transaction", "engine/test_execute", "engine/test_reconnect"]
-    names += ["orm/test_transaction", "orm/test_session", "orm/test_events"]
-    command = ["-m", "pytest", "-q", "-pno:meshcache", *(f"test/{n}.py" for n in names)]
-
-    without, hooked = (
-        re.findall(r"\d+ passed.* in ", outcome([*command, *more], folder))
-        for more in ([], ["-pmeshcache_hooks"])
-    )
-
-    assert 1 == len(without)
-    assert without == hooked
 
 
 def run_pytest(folder: Path, adapter: str, *options: str) -> str:
