@@ -13,6 +13,7 @@ from meshcache import MISSING
 from meshcache.integrations.orm.changes import Transaction, record_tables
 from meshcache.integrations.orm.dependencies import Dependency, Schema
 from meshcache.integrations.orm.statements import Effect, WrittenTables
+from meshcache.memoized.monitor import FunctionMonitor
 from meshcache.operations import tables
 from meshcache.operations.readers import readers
 from meshcache.operations.steps import run
@@ -165,6 +166,15 @@ def test_a_record_from_a_split_costs_hits_and_no_invalidation(
     read("tea")
     write("visit")
     assert "tea" == read.peek("tea")
+
+
+def test_an_idle_process_notices_a_record_from_a_split(node, read, until):
+    read("tea")
+    life = tables.records[node].written.record.life
+    replace_record(node, tables.Record(life, (), [life], is_complete=True))
+    monitor = FunctionMonitor(node, tables.records[node].attach())
+
+    until(lambda: monitor.poll([]) or MISSING is read.peek("tea"))
 
 
 def test_a_full_record_is_replaced(read, monkeypatch):

@@ -67,6 +67,22 @@ def test_load_that_sets_what_it_then_reads_is_stored_and_invalidated(teams):
             assert [0, value, 0] == team.page.peek(team.number)
 
 
+@pytest.mark.parametrize("write", [None, "tag", "member", "all members"])
+def test_batch_that_sets_what_it_then_reads_is_stored_unless_invalidated(teams, write):
+    team = teams[0]
+    team.after = lambda: write and WRITES[write](team)
+    keys = [*range(8)]
+
+    @team.cache.memoize_many(name="pages", identity="code", tags=lambda key: [f"{key}"])
+    def pages(numbers):
+        return dict.fromkeys(numbers, team.render())
+
+    pages(keys)
+    pages(keys)
+
+    assert (2 if write else 1) == team.loads
+
+
 @pytest.mark.parametrize("options", [{"scope": lambda: "acme"}, {"stale": 60}])
 def test_such_a_load_is_stored_with_other_options(solo, name, options):
     team = Team(solo.cache(name), **options)
