@@ -314,7 +314,7 @@ def test_an_abandoned_invalidation_is_urgent_until_it_is_checked(node, until):
     key, _ = aliases._region.locate_key(node._runtime, (1,))
     assert not monitor.has_work()
 
-    aliases._abandon(node._runtime, [key])
+    aliases.abandon(node._runtime, [key], [])
 
     until(monitor.has_work)
     monitor.poll([])
