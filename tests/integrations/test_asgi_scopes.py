@@ -80,3 +80,33 @@ def test_each_tenant_gets_its_own_page_which_no_proxy_may_share(path, rendered):
             assert name == response.json()
             assert response.headers["cache-control"].startswith("private")
     assert [*rendered] == renderings
+
+
+def test_workers_share_a_page_whichever_user_of_its_scope_they_met_first():
+    renderings = []
+
+    def create_worker():
+        app = FastAPI()
+        app.add_middleware(ResponseCache)
+
+        @app.get("/{source}")
+        @cached(300, public=True)
+        async def page(source: str):
+            renderings.append(source)
+            return sources[source]()
+
+        return app
+
+    with isolated():
+        sources = {
+            name: meshcache.memoize(name=name, scope=tenant.get)(lambda: "text")
+            for name in ("menu", "news")
+        }
+        first, second = create_worker(), create_worker()
+        token = tenant.set("a")
+        for worker, path in [(first, "/menu"), (second, "/news"), (first, "/menu")]:
+            asyncio.run(visit(worker, "a", path))
+        asyncio.run(visit(second, "a", "/menu"))
+        tenant.reset(token)
+
+    assert ["menu", "news", "menu"] == renderings

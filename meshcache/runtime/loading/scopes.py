@@ -101,6 +101,16 @@ def find_namesakes(name: str) -> Namesakes:
     return _by_name.setdefault(name, Namesakes())
 
 
+def find_first_name(reader: ScopeReader) -> str:
+    """Return the first name under which this process reads the same scope."""
+    names = [reader.name]
+    for namesakes in _by_name.copy().values():
+        readers = [each for reference in namesakes.copy() if (each := reference())]
+        if readers and all(each.read == reader.read for each in readers):
+            names.append(readers[0].name)
+    return min(names)
+
+
 def has_scope_readers() -> bool:
     """Return whether this process has defined any scope."""
     return bool(_by_name)
