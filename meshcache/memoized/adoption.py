@@ -134,7 +134,8 @@ class Adoption:
         self, runtime: Runtime, added: set[str]
     ) -> Steps[bool]:
         """Return whether a result may depend on an *added* scope that its key lacks."""
-        if (yield from self.aliases.is_new(runtime)):
+        is_scoped = bool(self.scopes.declared or framework.tenant)
+        if (yield from self.aliases.is_new(runtime, is_scoped=is_scoped)):
             return False
         read = framework.read_earlier
         if read is None or self.scopes.declared or added != {read(UNSET)[0].name}:

@@ -9,6 +9,7 @@ import threading
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial, wraps
+from threading import Thread
 
 import pytest
 
@@ -256,8 +257,39 @@ def test_result_varies_with_each_scope_that_its_load_reads(way, form, caplog):
             assert (name, price) == reports.read(name)
         reports.function.invalidate(2027)
 
-    # Only the first result of a batch function is loaded again.
+    # Nothing shows that a batch function without a scope is new, so it is cleared.
     assert (6 + (form == "batch"), "") == (reports.loads, caplog.text)
+
+
+def test_first_results_of_a_batch_move_to_their_scope_and_go_one_by_one():
+    reports = Reports(form="batch", scope=lambda: "site")
+    with serve("a"):
+        reports.function([1, 2, 3])
+    reports.price = 2
+
+    reports.function.invalidate(1)
+
+    with serve("a"):
+        assert {1: ("a", 2), 2: ("a", 1), 3: ("a", 1)} == reports.function([1, 2, 3])
+    with serve("b"):
+        assert {2: ("b", 2)} == reports.function([2])
+
+
+def test_first_result_of_a_batch_is_not_moved_after_an_invalidation():
+    reports = Reports(form="batch", scope=lambda: "site")
+
+    def change_meanwhile():
+        reports.way = reports.call
+        thread = Thread(target=reports.function.invalidate, args=[2027])
+        thread.start()
+        thread.join()
+        return reports.call()
+
+    reports.way = change_meanwhile
+    reports.read("a")
+    reports.price = 2
+
+    assert ("a", 2) == reports.read("a")
 
 
 def test_another_process_finds_the_results_of_an_adopted_scope():
