@@ -9,10 +9,13 @@ from tests.engine.storms import run_events
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 MESSAGES = {
-    0: {"start": 22, "pause": 3, "join": 10, "stop": 15, "death": 8, "zone": 18},
+    0: {"start": 22, "pause": 3, "join": 10, "stop": 15, "death": 8, "zone": 24},
     1: {"start": 38, "pause": 3, "join": 24, "stop": 42, "death": 27, "zone": 85},
 }
-"""By `replicas`, how many messages a host may send for each host of the cluster."""
+"""By `replicas`, how many messages a host may send for each host of the cluster.
+
+Without backups, the loss of a zone takes 14 to 22, depending on the seed.
+"""
 
 
 @pytest.mark.parametrize("replicas", [0, 1])

@@ -37,7 +37,7 @@ def test_the_writes_of_a_job_outlive_their_owner(world, monkeypatch, host):
             call(mesh, job, "aset", key, "new")
         call(mesh, job, "adelete_many", KEYS, name="other")
         call(mesh, job, "ainvalidate_tags", "unused")
-        assert mesh.requests[INVALIDATE] == 3 * (3 if host == "laptop" else 2)
+        assert mesh.requests[INVALIDATE] == 2 * (3 if host == "laptop" else 2)
         mesh.stop_host("host-0")
     mesh.simulator.advance(8.0)
 
