@@ -5,17 +5,21 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial, wraps
 from threading import Thread
+from unittest.mock import Mock
 
 import pytest
 
 import meshcache
 from meshcache import MISSING, ConfigError, KeyRefused
 from meshcache.memoized.aliases.record import Record
+from meshcache.operations.loads import lease
+from meshcache.runtime.loading.scopes import ScopeReader, find_first_name
 from meshcache.testing import isolated, time_travel
 
 tenant = ContextVar("tenant")
@@ -290,6 +294,80 @@ def test_first_result_of_a_batch_is_not_moved_after_an_invalidation():
     reports.price = 2
 
     assert ("a", 2) == reports.read("a")
+
+
+def test_batch_that_reads_its_own_call_in_another_scope_notices_an_invalidation():
+    prices = [1]
+
+    def change_price():
+        prices.append(2)
+        offers.invalidate("tea")
+
+    @meshcache.memoize_many(name="offers", identity="code", scope=tenant.get)
+    def offers(teas):
+        price = prices[-1]
+        if tenant.get() == "branch" and price == 1:
+            Context().run(change_price)
+            with serve("head office"):
+                offers(teas)
+        return dict.fromkeys(teas, price)
+
+    with serve("branch"):
+        assert [{"tea": 1}, {"tea": 2}] == [offers(["tea"]), offers(["tea"])]
+
+
+@pytest.mark.parametrize("options", [{}, {"scope": lambda: "site"}])
+def test_batch_varies_with_a_scope_that_its_lazy_results_read(monkeypatch, options):
+    monkeypatch.setattr(lease, "followed", {"an ORM"})
+    reports = Reports()
+
+    class Lazy:
+        def __reduce__(self):
+            return str, (reports.name(),)
+
+    cache = meshcache.Cache("lazy", codec="pickle")
+
+    @cache.memoize_many(name="names", identity="code", **options)
+    def names(keys):
+        return {key: Lazy() for key in keys}
+
+    for name in "aabb":
+        with serve(name):
+            found = names([1, 2]).values()
+        assert {name} >= {each for each in found if type(each) is str}
+    assert ["b", "b"] == [*found]
+
+
+@pytest.mark.parametrize("form", ["plain", "batch"])
+def test_first_result_is_not_moved_if_its_tables_cannot_be_recorded(monkeypatch, form):
+    reports = Reports(form=form, scope=lambda: "site")
+    reader = Mock(begin=Mock(return_value=None))
+    reader.end = lambda load: load.keep_private("its tables were not recorded")
+    with monkeypatch.context() as patch:
+        readers = Mock(get=Mock(side_effect=[reader, None]))  # The inner call has none.
+        patch.setattr(lease, "readers", readers)
+        reports.read("a")
+    reports.price = 2
+
+    assert ("a", 2) == reports.read("a")
+
+
+def test_first_name_of_a_scope_is_found_while_another_is_defined():
+    readers = [ScopeReader(name, tenant.get) for name in ("cache b", "cache a")]
+
+    def define_scope(_frame, event, _):
+        if event == "line" and len(readers) < 100:  # As another thread may.
+            readers.append(ScopeReader(f"cache c{len(readers)}", tenant.get))
+        return define_scope
+
+    previous = sys.gettrace()
+    sys.settrace(define_scope)
+    try:
+        name = find_first_name(readers[0])
+    finally:
+        sys.settrace(previous)
+
+    assert "cache a" == name
 
 
 def test_another_process_finds_the_results_of_an_adopted_scope():

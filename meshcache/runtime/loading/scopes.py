@@ -104,7 +104,8 @@ def find_namesakes(name: str) -> Namesakes:
 def find_first_name(reader: ScopeReader) -> str:
     """Return the first name under which this process reads the same scope."""
     names = [reader.name]
-    for namesakes in _by_name.copy().values():
+    for entry in _by_name.valuerefs():  # Unlike `copy`, this is atomic.
+        namesakes = entry() or Namesakes()
         readers = [each for reference in namesakes.copy() if (each := reference())]
         if readers and all(each.read == reader.read for each in readers):
             names.append(readers[0].name)
