@@ -113,7 +113,8 @@ def test_a_healthy_cluster_is_quiet_and_a_dead_host_is_logged_once(site, until):
 
     site.processes[2].kill()
     until(lambda: "is dead" in site.read_log(1), 60)
-    until(lambda: list(site.diagnose()) == ["control port"], 60)  # After the promotion.
+    # After the promotion, the last host has nowhere to keep backups.
+    until(lambda: {*site.diagnose()} == {"backups", "control port"}, 60)
     assert 1 == site.read_log(1).count("is dead or unreachable;")
 
 

@@ -93,7 +93,10 @@ def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
     old = start(earlier)
     populate(old)
     invalidate(old)
-    logged = old(f"[str(each[:4]) for each in {OUTBOX}.broadcasts.read()]")
+    # Releases have different names for a record's fields.
+    fields = "each[0][0], int(each[0][1]), *each[0][2:], *each[1:4]"
+    read_log = f"[str([{fields}]) for each in {OUTBOX}.broadcasts.read()]"
+    logged = old(read_log)
     old("cache('queued').set_many({'stale': 1, 'fresh': 1})")
     # Stop delivering, as if the key's owner were away.
     old(f"setattr(meshcache.engine.{module}.replay.Replayer, '_delete_keys', id)")
@@ -105,7 +108,7 @@ def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
     new = start(CHECKOUT)
 
     assert len(logged) >= 2  # Since 0.12, a clear also invalidates a tag.
-    assert logged == new(f"[str(each[:4]) for each in {OUTBOX}.broadcasts.read()]")
+    assert logged == new(read_log)
     new.expect("cache('queued').get_many(['stale', 'fresh'])", {"fresh": 1}, 30)
 
 
