@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 import time
+from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import cycle, islice
 from pathlib import Path
@@ -119,6 +120,8 @@ def run_command(*arguments):
 def approve_review():
     review = ProductReview(product_id=1, score=4, title="Good", body="Read it.")
     review.status = review.APPROVED
+    review.save()
+    review.date_created = datetime(2026, 1, 1, tzinfo=UTC)  # The page shows it.
     review.save()
 
 
