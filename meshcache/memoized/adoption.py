@@ -1,7 +1,8 @@
 """Tell all processes which scopes a function has adopted, and watch its loads.
 
 A process reads the function's *record of scopes* before its first hit, and adds to it
-what its own loads adopt. A lost record costs loads, but no wrong result (`scopes`).
+what its own loads adopt. It then invalidates the record's tag, at whose mark the others
+read it again before they load. A lost record costs loads, but no wrong result.
 
 Two kinds of result were stored without anybody watching what they depend on: those from
 `set`, and those of 0.12. So whoever adds a scope to the record removes all results.
@@ -55,6 +56,7 @@ class Adoption:
         self.has_loaded = False
         self.region: Final = region
         self._node_id = b""
+        self._tag_version = 0
         self._shared: tuple[str, ...] = ()
         self._is_recorded = False
         self._earlier_misses = 0
@@ -87,7 +89,8 @@ class Adoption:
     ) -> Steps[Result]:
         """Run the steps from *begin*, which is told if it must read its scope again."""
         scopes, adopted = self.scopes, self.scopes.adopted
-        if self._node_id != runtime.me.node_id:
+        is_read = self._node_id == runtime.me.node_id
+        if not is_read or self._record.is_announced(runtime, self._tag_version):
             yield from self.share(runtime)
         while True:  # It ends, because the scopes only grow.
             with suppress(ScopesChanged):
@@ -121,13 +124,17 @@ class Adoption:
             self._is_recorded, self._earlier_misses = False, 0
             if framework.read_earlier is not None:
                 yield from self.aliases.synchronize(runtime)
+        tag_version = runtime.store.shared.tag_version
         added = yield from self._merge_record(runtime)
         is_first = not added.issubset(self._shared)
         self._node_id, self._shared = runtime.me.node_id, scopes.adopted
+        self._tag_version = tag_version
         runtime.dependencies.add_scopes(self.region.name, scopes.list_names())
         if is_first and (yield from self._may_have_unwatched_results(runtime, added)):
             with suppress(PeerUnavailable):  # The engine keeps trying.
                 yield from clear(self.region, runtime)
+        if is_first:
+            yield from self._record.announce(runtime)
         return scopes.adopted != before
 
     def _may_have_unwatched_results(

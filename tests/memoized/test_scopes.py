@@ -380,6 +380,29 @@ def test_another_process_finds_the_results_of_an_adopted_scope():
     assert 1 == second.loads
 
 
+@pytest.mark.parametrize("form", ["plain", "batch"])
+def test_running_process_finds_the_results_of_a_scope_that_another_adopts(form):
+    accounts, loads = meshcache.Cache("accounts", scope=tenant.get), []
+
+    def query(year):
+        loads.append(year)
+        return year and accounts.get("name", tenant.get())
+
+    def define():
+        options = {"name": "report", "identity": "code"}
+        if form == "plain":
+            return meshcache.memoize(**options)(lambda year: query(year))
+        many = meshcache.memoize_many(**options)(lambda ys: {y: query(y) for y in ys})
+        return lambda year: many([year])[year]
+
+    first, second = define(), define()
+    with serve("a"):
+        first(0), second(0), first(2026), first(2027)
+        loads.clear()
+
+        assert ("a", []) == (second(2027), loads)
+
+
 def test_scopes_add_up():
     tier = ContextVar("tier")
     cache = meshcache.Cache("shop", scope=tenant.get)

@@ -8,6 +8,7 @@ from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
 from meshcache.lifecycle.stats.totals import IDENTITY_CACHE
+from meshcache.operations.invalidations import invalidate_hashes
 from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import Steps
@@ -53,3 +54,11 @@ class Record:
         item = Change(self._key, data, NO_EXPIRY, when=version)
         (result,) = yield from write(self._registry, runtime, Verb.SET, [item])
         return None if isinstance(result, Unreached) else result.status is Status.HIT
+
+    def announce(self, runtime: Runtime) -> Steps[None]:
+        """Mark it as changed on all hosts that answer, by a tag that no entry has."""
+        return invalidate_hashes(self._registry, runtime, [self._hashed])
+
+    def is_announced(self, runtime: Runtime, tag_version: int) -> bool:
+        """Return whether this host has got such a mark since it had *tag_version*."""
+        return runtime.store.shared.tags.covers(tag_version, (self._hashed,))
