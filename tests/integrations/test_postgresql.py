@@ -262,7 +262,7 @@ def shop(server):
             FOR EACH ROW EXECUTE FUNCTION hold()
         """,
     )
-    return SimpleNamespace(size=size, total=total, grow=grow)
+    return SimpleNamespace(Cup=Cup, size=size, total=total, grow=grow)
 
 
 @pytest.fixture(params=["asyncpg", "psycopg"])
@@ -398,6 +398,19 @@ def test_sqlalchemy_sees_a_write_after_another_statement(server, shop, cache, mo
 
     with engine.begin() as connection:
         connection.execute(sa.text("SET LOCAL jit = 0; UPDATE cup SET size = size + 1"))
+
+    assert before + 1 == shop.size(ID)
+
+
+def test_sqlalchemy_sees_the_with_clause_of_a_delete_by_key(server, shop, cache):
+    sa, cup = require("sqlalchemy"), shop.Cup
+    options = {"connect_args": server, "poolclass": sa.NullPool}
+    engine = sa.create_engine("postgresql+psycopg://", **options)
+    grow = sa.update(cup).values(size=cup.size + 1).cte()
+    before = shop.size(ID)
+
+    with engine.begin() as connection:
+        connection.execute(sa.delete(cup).where(cup.id == uuid.uuid4()).add_cte(grow))
 
     assert before + 1 == shop.size(ID)
 

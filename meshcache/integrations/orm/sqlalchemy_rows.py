@@ -14,7 +14,18 @@ from itertools import dropwhile, takewhile
 from traceback import walk_stack
 from typing import Any, Final
 
-from sqlalchemy import BindParameter, Connection, Integer, Table, event, inspect, select
+from sqlalchemy import (
+    BinaryExpression,
+    BindParameter,
+    BooleanClauseList,
+    Connection,
+    Delete,
+    Integer,
+    Update,
+    event,
+    inspect,
+    select,
+)
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.orm.session import _sessions
 from sqlalchemy.sql import operators
@@ -151,6 +162,11 @@ def _record_rows(
             elif (row := reader.get(mapper, identities[0])) is not None:
                 yield row
 
+    def count_rows() -> int:
+        (column,) = mapper.primary_key
+        query = select(column).where(column.in_([key for (key,) in identities]))
+        return len(connection.execute(query).all())
+
     if is_autocommit(connection):  # Each statement invalidates all results.
         return
     transaction = open_transaction(connection)
@@ -160,7 +176,11 @@ def _record_rows(
         if is_listed and None not in identities:
             read = partial(read_rows, dependency)
             calls = transaction.find_calls(dependency, len(identities), read)
-        transaction.add(dependency, calls if may_be_absent else calls or None)
+        # A row that was not read may be hidden by a listener, as for soft deletes.
+        if calls is not None and len(calls) < len(identities):
+            is_exact = may_be_absent and len(calls) == count_rows()
+            calls = calls if is_exact else None
+        transaction.add(dependency, calls)
 
 
 def _is_flushing() -> bool:
@@ -199,11 +219,11 @@ def _wrap_execute(execute: Method) -> Method:
             rows = None if is_flushed else _find_rows(statement, parameters)
         if rows is not None:
             _record_rows(rows[0], connection, rows[1], may_be_absent=True)
-        report_rows(connection, is_reported=is_flushed or rows is not None)
+        report_rows(connection, statement if is_flushed or rows else None)
         try:
             result = execute(connection, statement, parameters, *args, **kwargs)
         finally:
-            report_rows(connection, is_reported=False)
+            report_rows(connection, None)
         if rows is not None and statement.is_update:
             _record_rows(rows[0], connection, rows[1], may_be_absent=True)
         return result
@@ -215,22 +235,24 @@ def _find_rows(
     statement: Any, parameters: Sequence[Mapping[str, Any]]
 ) -> tuple[Mapper[Any], list[tuple[Any]]] | None:
     """Return the rows to which an update or delete is limited, if their keys stay."""
-    table: Table = statement.table._deannotate()  # noqa: SLF001
+    # A lambda has the attributes of these types, but maybe its first call's values.
+    if not isinstance(statement, Update | Delete):
+        return None
+    table: Any = statement.table._deannotate()  # noqa: SLF001
     mappers = [each for each in list_mappers() if table in each.tables]
     columns = [*table.primary_key]
-    if statement.is_insert or len(mappers) != 1 or len(columns) != 1:
+    if len(mappers) != 1 or len(columns) != 1:
         return None
     (mapper,), (column,) = mappers, columns
     if [*mapper.primary_key] != columns or _may_change(statement, parameters, mapper):
         return None
-    where = statement.whereclause
-    is_conjunction = getattr(where, "operator", None) is operators.and_
-    for condition in where.clauses if is_conjunction else [where]:
-        left, right = (
-            getattr(condition, "left", None),
-            getattr(condition, "right", None),
-        )
-        is_key = left is not None and left._deannotate() is column  # noqa: SLF001
+    where: Any = statement.whereclause
+    is_all = isinstance(where, BooleanClauseList) and where.operator is operators.and_
+    for condition in where.clauses if is_all else [where]:
+        if not isinstance(condition, BinaryExpression):
+            continue
+        right = condition.right
+        is_key = condition.left._deannotate() is column  # noqa: SLF001
         if not is_key or not isinstance(right, BindParameter) or right.callable:
             continue
         keys = [
