@@ -15,7 +15,7 @@ from meshcache.integrations.orm.dependencies import Dependency, Schema
 from meshcache.integrations.orm.statements import Effect, WrittenTables
 from meshcache.memoized.monitor import FunctionMonitor
 from meshcache.operations import tables
-from meshcache.operations.readers import readers
+from meshcache.operations.readers import readers, take_snapshot
 from meshcache.operations.steps import run
 from meshcache.operations.writes import delete_many, write_one
 from meshcache.wire.fields import NO_EXPIRY
@@ -175,6 +175,30 @@ def test_an_idle_process_notices_a_record_from_a_split(node, read, until):
     monitor = FunctionMonitor(node, tables.records[node].attach())
 
     until(lambda: monitor.poll([]) or MISSING is read.peek("tea"))
+
+
+def test_a_node_that_starts_again_stores_loads_from_its_snapshots(make_node):
+    node, _ = make_node(), make_node()  # The second keeps the store open.
+
+    @node.cache("shop").memoize(name="read", ignore="snapshot")
+    def read(number, snapshot):
+        if (write := record_tables(["tea"], snapshot)) is not None:
+            write()
+        return number
+
+    dependency = Dependency(read, (), None)
+    dependency.record_tables(lambda: SCHEMA)
+    try:
+        read(1, take_snapshot())
+        node.stop()
+        node.start()
+        read(2, take_snapshot())
+        read(3, take_snapshot())
+
+        assert 3 == read.peek(3)
+    finally:
+        del readers[dependency.function.region.identity]
+        del tables.records[node]
 
 
 def test_a_full_record_is_replaced(read, monkeypatch):
