@@ -23,7 +23,7 @@ tenant = ContextVar("tenant")
 
 
 def create_site(renderings):
-    shop, app = meshcache.Cache("shop", scope=tenant.get), FastAPI()
+    shop, app = meshcache.Cache("site", scope=tenant.get), FastAPI()
     app.add_middleware(ResponseCache)
     name = shop.memoize(name="name", identity="code")(lambda: tenant.get())  # noqa: PLW0108
     page = cached(300, public=True, max_age=60)
