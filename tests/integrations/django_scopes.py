@@ -172,24 +172,13 @@ def async_callers_have_the_tenant_of_the_orm_s_thread(folder):
             await one.apeek(),
             await many([1]),
         ]
-        assert not await cache.ahas_key("a")
-        await cache.aset("a", name)
-        await cache.aset_many({"b": name, "n": 1})
-        assert await cache.aadd("c", name)
-        assert name == await cache.aget("a") == await cache.aget_or_set("d", name)
-        assert {"b": name} == await cache.aget_many(["b"])
-        assert (2, True) == (await cache.aincr("n"), await cache.atouch("n"))
-
-    @async_to_sync
-    async def forget():
-        await cache.adelete("a")
-        await cache.adelete_many(["b", "c", "d"])
+        await use_async_methods(name)
 
     for name in "abab":
         connection.tenant = name
         view(name)
         assert dict.fromkeys("abcd", name) == cache.get_many([*"abcd"])
-        forget()
+        async_to_sync(delete_all)()
         assert {} == cache.get_many([*"abcd"])
     assert 4 == len(loads)
 
@@ -213,6 +202,96 @@ def asyncio_run_has_the_tenant_of_its_caller_s_thread(folder):
     for tenant.name in "abab":
         assert tenant.name == asyncio.run(one()) == asyncio.run(many([1]))[1]
     assert 4 == len(loads)
+
+
+async def use_async_methods(name):
+    assert not await cache.ahas_key("a")
+    await cache.aset("a", name)
+    await cache.aset_many({"b": name, "n": 1})
+    assert await cache.aadd("c", name)
+    assert name == await cache.aget("a") == await cache.aget_or_set("d", name)
+    assert {"b": name} == await cache.aget_many(["b"])
+    assert (2, True) == (await cache.aincr("n"), await cache.atouch("n"))
+
+
+async def delete_all():
+    await cache.adelete("a")
+    await cache.adelete_many(["b", "c", "d"])
+
+
+def backend_has_the_tenant_that_a_job_sets_before_asyncio_run(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+    asyncio.run(sync_to_async(setattr)(tenant, "name", "an earlier job's"))
+    for tenant.name in "ab":
+        asyncio.run(use_async_methods(tenant.name))
+    for tenant.name in "ab":
+        assert dict.fromkeys("abcd", tenant.name) == cache.get_many([*"abcd"])
+        asyncio.run(delete_all())
+        assert {} == cache.get_many([*"abcd"])
+
+
+def backend_has_the_tenant_that_a_job_sets_in_the_orm_s_thread(folder):
+    configure(folder, lambda *parts: translation.get_language() + make_key(*parts))
+
+    async def work(name):
+        await sync_to_async(setattr)(connection, "tenant", name)
+        await use_async_methods(name)
+
+    with translation.override("de"):
+        for name in "ab":
+            asyncio.run(work(name))
+        for connection.tenant in "ab":
+            assert connection.tenant == cache.get("a")
+
+
+def tenant_that_is_left_on_the_loop_of_an_asgi_server_does_not_count(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+
+    async def request(name):
+        async with ThreadSensitiveContext():
+            await sync_to_async(setattr)(tenant, "name", name)
+            await use_async_methods(name)
+
+    tenant.name = "the last one of a warm-up"
+    for name in "ab":
+        asyncio.run(request(name))
+    for tenant.name in "ab":
+        assert tenant.name == cache.get("a")
+
+
+def lazy_query_set_is_stored_for_the_tenant_of_a_job(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+    from django.contrib.contenttypes.models import ContentType
+
+    with connection.schema_editor() as editor:
+        editor.create_model(ContentType)
+    row, tenant.name = ContentType.objects.create(model="tea"), "a"
+    asyncio.run(cache.aset("rows", ContentType.objects.all()))
+    assert [row] == list(cache.get("rows"))
+
+
+def sync_view_under_asgi_may_block_on_a_memoized_coroutine(folder):
+    configure(folder, make_key)
+    prices = [1]
+    one, _ = define_async_functions(lambda: prices[-1])
+
+    async def request():
+        loop = asyncio.get_running_loop()
+
+        @sync_to_async
+        def block_on(coroutine):
+            return asyncio.run_coroutine_threadsafe(coroutine, loop).result(20)
+
+        async with ThreadSensitiveContext():
+            assert 1 == await one() == await block_on(one())
+            prices.append(2)
+            await block_on(one.ainvalidate())
+            assert 2 == await one()
+
+    asyncio.run(request())
 
 
 def sync_view_under_asgi_may_use_asyncio_run(folder):

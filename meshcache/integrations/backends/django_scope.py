@@ -7,6 +7,7 @@ keeps each in a private local, which this module wraps to see those reads.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import tzinfo
@@ -22,7 +23,8 @@ from django.utils.translation import get_language, trans_real
 
 from meshcache.integrations.backends.django_threads import (
     call_in_thread,
-    has_request_thread,
+    has_own_tenant,
+    is_in_asgi_request,
     use_own_thread,
 )
 from meshcache.logs import Logger
@@ -33,6 +35,7 @@ from meshcache.runtime.loading.chain import get_load, record_scope
 from meshcache.runtime.loading.scopes import ScopeReader, ScopeValue, Unreadable
 
 _SETTINGS: Final = frozenset({"CACHES", "LANGUAGE_CODE", "MIDDLEWARE", "TIME_ZONE"})
+_MAX_THREAD_WAIT: Final = 1.0
 
 _log: Final = Logger("meshcache.integrations")
 _import = cache(import_string)
@@ -66,15 +69,19 @@ def _list_key_functions() -> list[Any]:
 
 
 async def _read_for_task(read: Callable[[], object]) -> object:
-    """Return the tenant of the ORM's thread, and the task's own if that may count.
-
-    Under a plain `asyncio.run`, the caller may have set a thread-local in either.
-    """
+    """Return the tenant of the ORM's thread, and the task's own if it has set one."""
+    if is_in_asgi_request():
+        try:
+            async with asyncio.timeout(_MAX_THREAD_WAIT):
+                return await call_in_thread(read)
+        except TimeoutError:
+            return Unreadable(
+                "TimeoutError, as the request's thread, which has the tenant, is busy; "
+                "a sync view must wait for a coroutine with async_to_sync"
+            )
+    own = read() if has_own_tenant(read, read) else UNSET
     tenant = await call_in_thread(read)
-    if has_request_thread():
-        return tenant
-    own = read()
-    if own == tenant or type(own) is Unreadable:
+    if own is UNSET or own == tenant or type(own) is Unreadable:
         return tenant
     return own if type(tenant) is Unreadable else repr((tenant, own))
 
