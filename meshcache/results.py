@@ -11,7 +11,8 @@ from meshcache.clock import NEVER
 from meshcache.codec.failure import Failure
 from meshcache.store.generations import NearStamp
 from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Change, LoadLease
+from meshcache.wire.messages import LoadLease
+from meshcache.wire.requests import encode_change
 
 
 class Tier(StrEnum):
@@ -145,10 +146,10 @@ class ExecutedWrite:
     must_read: bool = False
     written_at: float = 0.0
 
-    def make_change(self, now: float) -> Change:
+    def encode(self, now: float) -> bytes:
         """Return its change for a `REPLICATE`."""
         if self.value is None or self.expires <= now:
-            return Change(self.key, b"", 0, when=self.version)
+            return encode_change((self.key, b"", 0, 0, self.version))
         is_lasting = self.expires == NEVER
         ttl_ms = NO_EXPIRY if is_lasting else max(int((self.expires - now) * 1000), 1)
-        return Change(self.key, self.value, ttl_ms, when=self.version)
+        return encode_change((self.key, self.value, ttl_ms, 0, self.version))

@@ -166,7 +166,7 @@ call_route(call *self)
         if (part) {
             key->part = part - self->parts;
             part->bytes += (size_t)PyBytes_GET_SIZE(key->key);
-            is_routed = part->bytes <= MAX_PART_BYTES;
+            is_routed = part->bytes <= node->max_batch_bytes;
         }
     }
     Py_XDECREF(routes);
@@ -336,8 +336,7 @@ call_parse_changes(call *self, PyObject *changes)
             return 0;
         PyObject *key = PyTuple_GET_ITEM(one, CHANGE_KEY);
         PyObject *value = PyTuple_GET_ITEM(one, CHANGE_VALUE);
-        if (!client_accepts_key(self->client, key) || !PyBytes_CheckExact(value) ||
-            PyBytes_GET_SIZE(value) > MAX_PART_BYTES)
+        if (!client_accepts_key(self->client, key) || !PyBytes_CheckExact(value))
             return 0;
         self->keys[each].key = Py_NewRef(key);
         self->keys[each].hashed =
@@ -407,6 +406,13 @@ call_finish_write(call *self, const call_part *part, const write_terms *terms)
 }
 
 static int
+call_create_lists(call *self)
+{
+    return (self->requests = PyList_New(0)) && (self->outdated = PyList_New(0)) &&
+           (self->executed = PyList_New(0));
+}
+
+static int
 call_build_writes(call *self, const write_terms *terms, PyObject *changes)
 {
     for (Py_ssize_t each = 0; each < self->key_count; each++) {
@@ -414,11 +420,11 @@ call_build_writes(call *self, const write_terms *terms, PyObject *changes)
         PyObject *const *fields = PySequence_Fast_ITEMS(PyTuple_GET_ITEM(changes, each));
         part->keys++;
         part->bytes += CHANGE_HEAD + (size_t)PyBytes_GET_SIZE(fields[CHANGE_VALUE]);
-        if (part->bytes > MAX_PART_BYTES || !part_append(part, encode_change(fields)))
+        if (part->bytes > self->client->max_batch_bytes ||
+            !part_append(part, encode_change(fields)))
             return 0;
     }
-    if (!(self->requests = PyList_New(0)) || !(self->outdated = PyList_New(0)) ||
-        !(self->executed = PyList_New(0)))
+    if (!call_create_lists(self))
         return 0;
     self->changes = Py_NewRef(changes);
     self->verb = terms->verb;
@@ -590,14 +596,19 @@ part_count_items(const call_part *part)
     return part->reply ? Py_SIZE(part->reply) : 0;
 }
 
+static inline call_item
+item_at(const char *at)
+{
+    return (call_item){GET(uint8_t, at),      at + ANSWER_ITEM,       GET(uint32_t, at + 4),
+                       GET(uint64_t, at + 8), GET(uint64_t, at + 16), GET(double, at + 24)};
+}
+
 /* Read an item of PART's reply. Its data last as long as the call. */
 static int
 part_read_item(const call_part *part, Py_ssize_t index, call_item *to)
 {
     if (!PyTuple_CheckExact(part->reply)) {
-        const char *at = ((items *)part->reply)->at[index];
-        *to = (call_item){GET(uint8_t, at),      at + ANSWER_ITEM,       GET(uint32_t, at + 4),
-                          GET(uint64_t, at + 8), GET(uint64_t, at + 16), GET(double, at + 24)};
+        *to = item_at(((items *)part->reply)->at[index]);
         return 1;
     }
     PyObject *item = PyTuple_GET_ITEM(part->reply, index);
@@ -809,29 +820,24 @@ call_note_backups(const call *self, Py_ssize_t position, string *rest)
     return is_added;
 }
 
-/* Make the `WriteResult` of each key, as `_read_result`. */
+/* Make the `WriteResult` of the key at a POSITION, as `_read_result`. */
 static int
-call_take_writes(call *self)
+call_take_write(call *self, Py_ssize_t position)
 {
     const client *node = self->client;
-    for (Py_ssize_t each = 0; each < self->key_count; each++) {
-        const call_item *item = &self->keys[each].item;
-        size_t holders = smaller(item->version & 0xFFFF, item->size / 8);
-        if (item->version && !call_note_holders(self, self->keys + each, holders))
-            return 0;
-        string number = {item->data, item->size - 8 * holders};
-        int has_note = self->verb & VERB_BACKED_UP && item->status <= STATUS_HIT;
-        if (has_note && !call_note_backups(self, each, &number))
-            return 0;
-        PyObject *fields[] = {
-            Py_NewRef(PyTuple_GET_ITEM(node->statuses, item->status)),
-            PyBytes_FromStringAndSize(number.at, (Py_ssize_t)number.size),
-            PyLong_FromUnsignedLong(item->generation)};
-        PyObject *result = record_create(node->write_result, fields, 3);
-        if (!result || PyList_SetItem(self->results, each, result) < 0)
-            return 0;
-    }
-    return 1;
+    const call_item *item = &self->keys[position].item;
+    size_t holders = smaller(item->version & 0xFFFF, item->size / 8);
+    if (item->version && !call_note_holders(self, self->keys + position, holders))
+        return 0;
+    string number = {item->data, item->size - 8 * holders};
+    int has_note = self->verb & VERB_BACKED_UP && item->status <= STATUS_HIT;
+    if (has_note && !call_note_backups(self, position, &number))
+        return 0;
+    PyObject *fields[] = {Py_NewRef(PyTuple_GET_ITEM(node->statuses, item->status)),
+                          PyBytes_FromStringAndSize(number.at, (Py_ssize_t)number.size),
+                          PyLong_FromUnsignedLong(item->generation)};
+    PyObject *result = record_create(node->write_result, fields, 3);
+    return result && !PyList_SetItem(self->results, position, result);
 }
 
 /* Remember the records that all holders have confirmed, unless one of them was slow. */
@@ -883,7 +889,8 @@ call_take(PyObject *object, PyObject *given)
     if (PyErr_Occurred())
         return NULL;
     if (self->kind == REQUEST_WRITE)
-        is_complete = is_complete && call_take_writes(self);
+        for (Py_ssize_t each = 0; is_complete && each < self->key_count; each++)
+            is_complete = call_take_write(self, each);
     else if (self->kind == REQUEST_DROP)
         is_complete = call_take_drops(self);
     else /* Leases and copies are kept also if some key must be asked for again. */
@@ -931,6 +938,103 @@ call_list_hashes(PyObject *object, PyObject *ignored)
     return hashes;
 }
 
+/* --- this host's part, by the code that serves the others ---------------------------------- */
+
+/* Fill in what this host answers from. */
+static int
+client_open_shelf(const client *node, shelf *from)
+{
+    PyObject *clock = PyObject_GetItem(node->namespace, NAME(node->state, time_ns));
+    int has_time = clock && take_word(PyObject_CallNoArgs(clock), &from->wall);
+    Py_XDECREF(clock);
+    from->segments = has_time ? PyObject_GetAttr(node->store, NAME(node->state, segments)) : NULL;
+    from->most_value = (long long)node->max_value_bytes;
+    return from->segments && are_segments(node->state, from->segments) && !shelf_has_moved(from);
+}
+
+/* Wake the engines that watch for the changes of a reply, and free it; 0 on an error. */
+static int
+client_close_shelf(const client *node, const shelf *from, const reply *to)
+{
+    if (to->tells && !PyErr_Occurred())
+        take_truth(PyObject_CallNoArgs(node->notify_watchers));
+    Py_XDECREF(from->segments);
+    PyMem_RawFree(to->start);
+    return !PyErr_Occurred();
+}
+
+/* Execute the change at a POSITION, and take its result. */
+static int
+call_write_here(call *self, Py_ssize_t position, const shelf *from, reply *to)
+{
+    PyObject *const *fields = PySequence_Fast_ITEMS(PyTuple_GET_ITEM(self->changes, position));
+    change one = {.of.now = self->started, .verb = (int)(self->verb & ~VERB_BACKED_UP), .has_gil = 1};
+    one.ttl_ms = PyLong_AsLong(fields[CHANGE_TTL]);
+    one.delta = PyErr_Occurred() ? 0 : PyLong_AsLong(fields[CHANGE_DELTA]);
+    to->used = 0;
+    if (PyErr_Occurred() || !as_word(fields[CHANGE_WHEN], &one.when) ||
+        !as_bytes(fields[CHANGE_KEY], &one.of) || !as_value(fields[CHANGE_VALUE], &one.of) ||
+        !reply_change(to, from, &one, (int)(self->verb & VERB_BACKED_UP)) || PyErr_Occurred())
+        return 0;
+    self->keys[position].item = item_at(to->start);
+    return call_take_write(self, position);
+}
+
+/* Execute the changes of this host's keys. The first that is for Python gets the result False,
+ * and so do the later ones, which may have the same key. */
+static void
+call_write_all_here(call *self, const shelf *from, reply *to)
+{
+    const uint64_t *floors = self->client->floors.buf;
+    int is_done = 1;
+    for (Py_ssize_t each = 0; each < self->key_count && !PyErr_Occurred(); each++) {
+        if (load(floors + (self->keys[each].hashed >> PARTITION_SHIFT)) & (LEAVING | ARRIVING))
+            continue;
+        is_done = is_done && call_write_here(self, each, from, to);
+        if (!is_done && !PyErr_Occurred())
+            PyList_SetItem(self->results, each, Py_NewRef(Py_False));
+    }
+}
+
+/* (verb, changes) -> Call | None */
+static PyObject *
+client_write_here(PyObject *object, PyObject *const *given, Py_ssize_t count)
+{
+    client *node = (client *)object;
+    PyObject *changes = count == 2 ? PySequence_Tuple(given[1]) : NULL;
+    call *self = changes ? call_create(node, REQUEST_WRITE, PyTuple_GET_SIZE(changes), 1) : NULL;
+    if (!self) {
+        Py_XDECREF(changes);
+        return call_return(NULL, 0);
+    }
+    self->changes = changes;
+    self->parts->owner = client_word(node, SHARED_ID);
+    shelf from = {0};
+    reply to = {0};
+    int is_ready = !PyDict_Size(node->abandoned) && !client_has_pending(node) &&
+                   client_is_trusted(node, self->started) && as_word(given[0], &self->verb) &&
+                   call_parse_changes(self, changes) && call_create_lists(self) &&
+                   client_open_shelf(node, &from);
+    if (is_ready)
+        call_write_all_here(self, &from, &to);
+    return call_return(self, client_close_shelf(node, &from, &to) && is_ready);
+}
+
+/* (the frame of a REPLICATE) -> whether this host's backups have its changes */
+static PyObject *
+client_back_up_here(PyObject *object, PyObject *frame)
+{
+    const client *node = (client *)object;
+    shelf from = {0};
+    reply to = {0};
+    double now = 0;
+    int is_done = PyBytes_CheckExact(frame) && PyBytes_GET_SIZE(frame) >= REQUEST_HEAD &&
+                  client_read_clock(node, &now) && client_open_shelf(node, &from) &&
+                  reply_replicate(&to, &from, PyBytes_AS_STRING(frame),
+                                  (size_t)PyBytes_GET_SIZE(frame), now);
+    return client_close_shelf(node, &from, &to) ? PyBool_FromLong(is_done) : NULL;
+}
+
 /* --- the types ------------------------------------------------------------------------------ */
 
 static PyMethodDef call_methods[] = {
@@ -972,6 +1076,8 @@ static PyMethodDef client_methods[] = {
     {"read", CLIENT_METHOD(client_read), "Use copies, and build requests for the other keys."},
     {"acquire", CLIENT_METHOD(client_acquire), "Build the request for a value or its lease."},
     {"write", CLIENT_METHOD(client_write), "Build the requests for some changes."},
+    {"write_here", CLIENT_METHOD(client_write_here), "Execute the changes of this host's keys."},
+    {"back_up_here", client_back_up_here, METH_O, "Apply a REPLICATE to this host's backups."},
     {"drop", client_drop, METH_O, "Drop this host's copies, and build requests for the others."},
     {NULL, NULL, 0, NULL},
 };

@@ -30,6 +30,7 @@ typedef struct {
     int64_t ttl_ms, delta;
     uint64_t when;
     double deadline; /* 0 for none. */
+    int has_gil; /* If so, Python wakes the waiters of a load, and that may raise. */
     int is_hit;
     uint8_t number[NUMBER_BYTES]; /* The counter after an incr. */
     size_t number_size;
@@ -222,7 +223,10 @@ change_apply(change *self, segment *in)
         else if (!is_blind && of->value)
             entries_set_rank(&in->entries, of, RANKS - 1);
     }
-    quiet_leave(in);
+    if (self->has_gil)
+        segment_leave(in);
+    else
+        quiet_leave(in);
     self->has_stored = plan == PLAN_WRITE && of->value;
     if (!self->has_stored || self->verb == VERB_SET || of->valued > STORED_BYTES)
         self->stored = NULL;

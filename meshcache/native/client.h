@@ -19,7 +19,8 @@ enum { SHARED_OPENED = 4, MAX_CLIENT_KEY = 1024 };
     X(router) X(upstreams) X(dropped) X(counters) X(abandoned) X(note_read)            \
     X(make_stamp) X(allocate) X(add_tags) X(is_closed) X(open_scores) X(draw_number)   \
     X(namespace) X(system_clock) X(host_tier) X(peer_tier) X(statuses) X(peer_request) \
-    X(read_result) X(write_result) X(executed_write) X(holders) X(stale_copies)
+    X(read_result) X(write_result) X(executed_write) X(holders) X(stale_copies)        \
+    X(store) X(notify_watchers)
 #define CLIENT_BUFFERS(X)                                                              \
     X(shared) X(floors) X(tag_slots) X(tables) X(copies) X(copies_header) X(outbox)
 
@@ -34,7 +35,7 @@ typedef struct {
     const module_state *state;
     coherence coherence;
     copy_ring ring;
-    uint64_t max_key_bytes, max_batch_keys;
+    uint64_t max_key_bytes, max_value_bytes, max_batch_keys, max_batch_bytes;
     double clock_rate;
 } client;
 
@@ -351,6 +352,7 @@ client_initialize(client *self, PyObject *names)
     uint64_t copies_start = 0, first_stamp = 0;
     int is_taken = 1 CLIENT_OBJECTS(CLIENT_TAKE_OBJECT) CLIENT_BUFFERS(CLIENT_TAKE_BUFFER);
     if (!is_taken || !CLIENT_TAKE(take_word, max_key_bytes) ||
+        !CLIENT_TAKE(take_word, max_value_bytes) || !CLIENT_TAKE(take_word, max_batch_bytes) ||
         !CLIENT_TAKE(take_word, max_batch_keys) || !CLIENT_TAKE(take_double, clock_rate) ||
         !take_word(client_argument(names, "copies_start"), &copies_start) ||
         !take_word(PyObject_CallNoArgs(self->draw_number), &first_stamp))

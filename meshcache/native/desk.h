@@ -86,18 +86,6 @@ desk_lock(desk *self)
     }
 }
 
-/* Whether other files have taken the place of some that are answered from. */
-static int
-shelf_has_moved(const shelf *from)
-{
-    for (int each = 0; each < PyTuple_GET_SIZE(from->segments); each++) {
-        segment *one = (segment *)PyTuple_GET_ITEM(from->segments, each);
-        if (load(one->entries.words + WORD_MOVED))
-            return 1;
-    }
-    return 0;
-}
-
 /* Wake the engines that watch for writes, as `Store.request_push`. They also poll. */
 static void
 shelf_notify_watchers(const shelf *from)

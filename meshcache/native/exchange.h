@@ -14,7 +14,7 @@
 #include "objects.h"
 #include "requests.h"
 
-enum { MAX_PARTS = 64, MAX_PART_BYTES = 1 << 16 };
+enum { MAX_PARTS = 64 };
 
 /* The items of the support tuple. */
 enum { EXCHANGE_ENCODE, EXCHANGE_PARSE, EXCHANGE_SUPPORT_SIZE };
@@ -41,20 +41,6 @@ leg_clear(leg *self)
     Py_XDECREF(self->channel);
 }
 
-/* Whether the tuple STRINGS has only bytes, and few enough to send them at once. */
-static int
-strings_are_small(PyObject *strings)
-{
-    Py_ssize_t size = 0;
-    for (Py_ssize_t each = 0; each < PyTuple_GET_SIZE(strings); each++) {
-        PyObject *string = PyTuple_GET_ITEM(strings, each);
-        if (!PyBytes_CheckExact(string))
-            return 0;
-        size += PyBytes_GET_SIZE(string);
-    }
-    return size <= MAX_PART_BYTES;
-}
-
 /* The next two return 0 if Python must do the work, or on an error. */
 
 /* Number and encode the request, and find the idle connections to its node in POOL. */
@@ -68,10 +54,9 @@ leg_prepare(leg *self, const module_state *state, PyObject *encode, PyObject *po
     if (self->idle && PyList_CheckExact(self->idle))
         self->epoch = PyObject_GetAttr(upstream, NAME(state, epoch));
     PyObject *kind = self->epoch ? PyObject_GetAttr(self->part, NAME(state, kind)) : NULL;
-    PyObject *given = kind ? PyObject_GetAttr(self->part, NAME(state, strings)) : NULL;
-    PyObject *strings = given ? PySequence_Tuple(given) : NULL;
+    PyObject *strings = kind ? PyObject_GetAttr(self->part, NAME(state, strings)) : NULL;
     uint64_t number = 0;
-    if (strings && strings_are_small(strings) && take_word(PyIter_Next(numbers), &number))
+    if (strings && take_word(PyIter_Next(numbers), &number))
         self->number = PyLong_FromUnsignedLong((uint32_t)number);
     if (self->number) {
         PyObject *arguments[] = {kind, self->number, self->epoch, strings};
@@ -80,7 +65,6 @@ leg_prepare(leg *self, const module_state *state, PyObject *encode, PyObject *po
     Py_XDECREF(upstream);
     Py_XDECREF(address);
     Py_XDECREF(kind);
-    Py_XDECREF(given);
     Py_XDECREF(strings);
     return self->frame && PyBytes_CheckExact(self->frame);
 }
@@ -122,13 +106,15 @@ leg_receive(leg *self)
     return found > 0 ? LEG_ANSWERED : LEG_SENT;
 }
 
-/* Send all requests, and return whether each has a frame in reply. Needs no GIL. */
+/* Send all requests, and return whether each has a frame in reply. Python sends what does
+ * not fit a socket's buffer. Needs no GIL. */
 static int
 legs_run(leg *legs, Py_ssize_t count)
 {
     int is_usual = 1;
     for (leg *one = legs; one < legs + count; one++) {
-        int code = channel_tell((channel *)one->channel, 0, PyBytes_AS_STRING(one->frame),
+        int code = channel_tell((channel *)one->channel, MSG_DONTWAIT,
+                                PyBytes_AS_STRING(one->frame),
                                 (size_t)PyBytes_GET_SIZE(one->frame));
         one->state = !code || errno == EINTR || errno == EAGAIN ? LEG_SENT : LEG_BROKEN;
         is_usual &= !code;

@@ -8,7 +8,7 @@
     X(address) X(channel) X(clock) X(close) X(epoch) X(gone) X(host_ids) X(in_flight)   \
     X(invalidation_gaps) X(invalidations_received) X(invalidations_sent) X(is_answered) \
     X(is_idle) X(kind) X(monotonic) X(peer) X(pop) X(routes) X(silent_since) X(strings) \
-    X(reply) X(upstream) X(used) X(was_silent)
+    X(reply) X(segments) X(time_ns) X(upstream) X(used) X(was_silent)
 
 #define ATTRIBUTE_NUMBER(name) ATTRIBUTE_##name,
 #define ATTRIBUTE_TEXT(name) #name,

@@ -61,7 +61,8 @@ quiet_enter(segment *self, request *of)
 {
     if (!quiet_lock(self))
         return 0;
-    of->wall = wall_time();
+    if (!of->wall)
+        of->wall = wall_time();
     if (!(self->entries.floors[of->hashed >> PARTITION_SHIFT] & (LEAVING | ARRIVING)))
         return 1;
     segment_unlock(self);

@@ -36,7 +36,20 @@ typedef struct {
     uint64_t epoch;
     long long most, most_value;
     const invalidator *invalidator; /* Or NULL. */
+    uint64_t wall; /* The time of the changes, or 0 to read the clock for each. */
 } shelf;
+
+/* Whether other files have taken the place of some that are answered from. */
+static int
+shelf_has_moved(const shelf *from)
+{
+    for (int each = 0; each < PyTuple_GET_SIZE(from->segments); each++) {
+        segment *one = (segment *)PyTuple_GET_ITEM(from->segments, each);
+        if (load(one->entries.words + WORD_MOVED))
+            return 1;
+    }
+    return 0;
+}
 
 /* An answer in the making. It outlives requests, and needs no GIL. */
 typedef struct {
@@ -467,6 +480,7 @@ reply_change(reply *to, const shelf *from, change *one, int is_backed_up)
     one->stored = is_backed_up ? stored : NULL;
     request *of = &one->of;
     of->hashed = key_hash(of->key, of->length);
+    of->wall = from->wall;
     segment *in = segment_of(from->segments, of->hashed);
     size_t used = to->used;
     /* Nothing may fail once it is executed. */
@@ -530,7 +544,7 @@ reply_replica(const shelf *from, change *one)
 {
     request *of = &one->of;
     of->hashed = key_hash(of->key, of->length);
-    of->wall = wall_time();
+    of->wall = from->wall ? from->wall : wall_time();
     of->expires = one->ttl_ms < 0 ? INFINITY
                   : one->ttl_ms   ? of->now + (double)one->ttl_ms / 1000
                                   : 0.0;
@@ -768,7 +782,7 @@ fast_answer(PyObject *self, PyObject *const *given, size_t nargs, PyObject *name
         !PyBytes_CheckExact(given[2]))
         return fast_otherwise(self, given, nargs, names);
     shelf from = {given[0], PyLong_AsUnsignedLongLong(given[3]),
-                  PyLong_AsLongLong(given[5]), 0, NULL};
+                  PyLong_AsLongLong(given[5]), 0, NULL, 0};
     double now = PyFloat_AsDouble(given[4]);
     if (PyErr_Occurred())
         return NULL;

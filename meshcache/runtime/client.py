@@ -87,6 +87,15 @@ class Client(Protocol):
     ) -> Call | None:
         """Ask for writes that expire *lifetime* after their transfer at this *rate*."""
 
+    def write_here(self, verb: int, items: Sequence[Change], /) -> Call | None:
+        """Execute this host's items at once, as its server does for other hosts.
+
+        The result is None for a key of another host, and False if Python must do it.
+        """
+
+    def back_up_here(self, frame: bytes, /) -> bool:
+        """Apply a `REPLICATE` to this host's store; False if Python must do that."""
+
     def drop(self, outdated: Sequence[StaleCopies], /) -> Call | None:
         """Drop this host's copies, and ask the other holders to."""
 
@@ -113,10 +122,14 @@ def create_client(
         abandoned=detached.by_key,
         note_read=engine.uses.noted.append,
         draw_number=draw_number,
-        namespace=vars(clock),  # Tests replace `monotonic` in it.
+        namespace=vars(clock),  # Tests replace the clocks in it.
         system_clock=clock.SYSTEM_CLOCK[0],
         clock_rate=MIN_CLOCK_RATE,
+        store=store,
+        notify_watchers=store.notify_watchers,
         max_key_bytes=config.max_key_bytes,
+        max_value_bytes=config.max_value_bytes,
+        max_batch_bytes=config.max_batch_bytes,
         max_batch_keys=min(config.max_batch_keys, MAX_STRINGS - 2),
         host_tier=Tier.HOST,
         peer_tier=Tier.PEER,

@@ -13,6 +13,7 @@ that no reader uses that backup (`engine.replication.terms`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
 from typing import Final, TypeAlias, cast
 
 from meshcache.clock import NEVER, monotonic, time_ns
@@ -42,10 +43,8 @@ from meshcache.store.changes import Clock, WriteResult
 from meshcache.store.partitions import State as PartitionState
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.store import LockUnavailable
-from meshcache.transport.connections import MAX_SMALL_BYTES
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
-from meshcache.wire.messages import Change
 from meshcache.wire.replication import Writer
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
@@ -125,23 +124,28 @@ def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
         the request that it has waited for, if any; None unless the backup has the
         write. `update_backups` may then send it again.
     """
-    _add_own_backup(runtime, (write,))
-    if not write.version or write.must_read or len(write.hosts or ()) != 1:
+    mine, writes = runtime.store.shared.host, [write]
+    if write.owner != mine:
+        _add_own_backup(runtime, writes)
+    if not (write.version and write.hosts):
+        return ()
+    if write.must_read or len(write.hosts) > 1:
         return None
-    host, now = cast("Sequence[int]", write.hosts)[0], monotonic()
-    if host == runtime.store.shared.host:
-        steps = _accept_here(runtime, write.owner, [write.make_change(now)], [write])
-        return () if try_now(steps) == HIT else None
-    if len(write.value or b"") > MAX_SMALL_BYTES:  # The wait allows for no transfer.
+    host, now = write.hosts[0], monotonic()
+    strings = [write.encode(now)]
+    if host == mine:
+        return () if _accept_at_once(runtime, writes, strings) else None
+    if (upstream := _find_at_hand(runtime, host)) is None:
         return None
-    if (part := _build_at_once(runtime, [write], host, now)) is None:
+    parts = (_build_request(runtime, upstream, writes, strings),)
+    seconds = find_first_wait(runtime.config.request_timeout)
+    seconds += len(strings[0]) / MIN_BYTES_PER_SECOND
+    (reply,) = runtime.connections.exchange(parts, now + seconds)
+    if not reply or (item := reply[0])[0] != HIT:
         return None
-    timeout = find_first_wait(runtime.config.request_timeout)
-    (reply,) = runtime.connections.exchange((part,), now + timeout)
-    if not reply or reply[0][0] != HIT:
-        return None
-    _record_witness(runtime, write.owner, reply[0], now)
-    return (part,)
+    if write.owner == mine:
+        _record_witness(runtime, item, now)
+    return parts
 
 
 def post_to_backups(runtime: Runtime, loads: Sequence[ExecutedWrite]) -> Steps[None]:
@@ -151,14 +155,12 @@ def post_to_backups(runtime: Runtime, loads: Sequence[ExecutedWrite]) -> Steps[N
     """
     mine = runtime.store.shared.host
     for host, group in _group_posts(loads):
-        now = monotonic()
+        strings, is_sent = _encode_writes(group), False
         if host == mine:
-            changes = [each.make_change(now) for each in group]
-            steps = _accept_here(runtime, group[0].owner, changes, group)
-            is_sent = try_now(steps) == HIT
-        else:
-            part = _build_at_once(runtime, group, host, now)
-            is_sent = part is not None and (yield PostRequest(part))
+            is_sent = try_now(_accept_here(runtime, group, strings)) == HIT
+        elif upstream := _find_at_hand(runtime, host):
+            part = _build_request(runtime, upstream, group, strings)
+            is_sent = yield PostRequest(part)
         if not is_sent:
             leave_to_stream(runtime, group)
             if host != mine:  # For the next time.
@@ -190,26 +192,24 @@ def _group_by_path(writes: Iterable[ExecutedWrite]) -> _Groups:
     return groups
 
 
-def _build_at_once(
-    runtime: Runtime, writes: list[ExecutedWrite], host: int, now: float
-) -> PeerRequest | None:
-    """Return the request for *writes*, if their backup host is known to be at hand."""
+def _encode_writes(writes: list[ExecutedWrite]) -> list[bytes]:
+    return [*map(ExecutedWrite.encode, writes, repeat(monotonic()))]
+
+
+def _find_at_hand(runtime: Runtime, host: int) -> Upstream | None:
+    """Return the upstream of a backup host, if a request to it needs no preparation."""
     upstream = runtime.upstreams.by_host.get(host_id_of(host))
     if upstream is None or upstream.gone or upstream.peer.clock is None:
         return None
-    if runtime.is_silent(host):
-        return None
-    changes = [requests.encode_change(each.make_change(now)) for each in writes]
-    return _build_request(runtime, upstream, writes, changes)
+    return None if runtime.is_silent(host) else upstream
 
 
 def _record_witness(
-    runtime: Runtime, owner: int, reply: requests.ReplyItem, sent_at: float
+    runtime: Runtime, reply: requests.ReplyItem, sent_at: float
 ) -> None:
-    """Take a backup's reply for a witness of this host, if it says as much."""
+    """Take the reply of this host's backup for a witness, if it says as much."""
     table, (status, _, _, is_witness, _) = runtime.store.backups, reply
-    is_mine = owner == runtime.store.shared.host
-    if status == HIT and is_witness and is_mine and not table.unconfirmed_loss:
+    if status == HIT and is_witness and not table.unconfirmed_loss:
         until_ms = int((sent_at + CONFIRMATION_SECONDS) * 1000)
         table.witnessed_until_ms = max(table.witnessed_until_ms, until_ms)
 
@@ -274,12 +274,11 @@ def _add_own_backup(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:
     """
     shared, mine = runtime.store.shared, runtime.store.shared.host
     for each in writes:
-        partition, hosts = each.hashed >> PARTITION_SHIFT, each.hosts or ()
-        if (
-            mine not in hosts
-            and shared.get_state(partition) is PartitionState.BACKUP
-            and runtime.recovery.ledger.is_sender(partition, each.owner)
-        ):
+        if each.owner == mine or mine in (hosts := each.hosts or ()):
+            continue
+        partition = each.hashed >> PARTITION_SHIFT
+        is_backup = shared.get_state(partition) is PartitionState.BACKUP
+        if is_backup and runtime.recovery.ledger.is_sender(partition, each.owner):
             each.hosts = [*hosts, mine]
 
 
@@ -324,11 +323,12 @@ def _replicate(
     trying *since* that time.
     """
     config, failed, delay = runtime.config, dict[_Path, int](), MIN_RETRY_DELAY
-    batches: list[_Batch] = []
+    batches, size = list[_Batch](), 0
     for path, writes in groups.items():
-        strings = [requests.encode_change(w.make_change(monotonic())) for w in writes]
-        batches += ((path, strings[each]) for each in split_batches(config, strings))
-    size = sum(len(string) for _, strings in batches for string in strings)
+        strings = _encode_writes(writes)
+        size += sum(map(len, strings))
+        for each in split_batches(config, strings):
+            batches.append((path, strings[each]))
     transfer, paused, waited = size / MIN_BYTES_PER_SECOND, 0.0, monotonic() - since
     waited = waited if waited < config.request_timeout / 2 else 0.0  # A short attempt.
     until = find_busy_deadline(runtime) + transfer
@@ -338,6 +338,8 @@ def _replicate(
         waited = 0.0
         attempt = _send_batches(runtime, groups, batches, seconds, until)
         statuses, left = (yield from attempt), []
+        if statuses.count(HIT) == len(statuses):
+            break
         has_time = monotonic() < until and not runtime.closed
         for (path, strings), status in zip(batches, statuses, strict=True):
             if status in {BUSY, LATE}:
@@ -397,20 +399,20 @@ def _send_batches(
     for index, ((owner, host), strings) in enumerate(batches):
         writes = groups[owner, host]
         if host == mine:
-            changes = [*map(requests.decode_change, strings)]
-            statuses[index] = yield from _accept_here(runtime, owner, changes, writes)
+            statuses[index] = yield from _accept_here(runtime, writes, strings)
         elif host in hosts and (up := runtime.upstreams.by_host.get(host_id_of(host))):
             parts[index] = _build_request(runtime, up, writes, strings)
     sent_at = monotonic()
     until = min(sent_at + seconds, until)
     replies = (yield SendRequests([*parts.values()], until)) if parts else ()
     for (index, part), reply in zip(parts.items(), replies, strict=True):
-        upstream = cast("Upstream", part.upstream)
+        upstream, owner = cast("Upstream", part.upstream), batches[index][0][0]
         if not reply:
             statuses[index] = _GONE if upstream.gone else _UNANSWERED
             continue
         statuses[index], _, _, _, their_time = reply[0]
-        _record_witness(runtime, batches[index][0][0], reply[0], sent_at)
+        if owner == mine:
+            _record_witness(runtime, reply[0], sent_at)
         if statuses[index] == LATE:
             record_time(upstream.peer, their_time, monotonic())
     return statuses
@@ -418,13 +420,30 @@ def _send_batches(
 
 def _find_deadline(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> float:
     """Return the time after which backups must refuse the values of *writes*."""
-    oldest = min((w.written_at for w in writes if w.value is not None), default=NEVER)
+    oldest = NEVER
+    for each in writes:
+        if each.value is not None and each.written_at < oldest:
+            oldest = each.written_at
     return oldest + min(2 * runtime.config.request_timeout, MAX_BACKUP_DELAY)
 
 
+def _accept_at_once(
+    runtime: Runtime, writes: list[ExecutedWrite], strings: list[bytes]
+) -> bool:
+    """Have the compiled server's code update this host's backups, if it can."""
+    if runtime.client is None:
+        return False
+    header = requests.encode_replicate(_find_deadline(runtime, writes), writes[0].owner)
+    frame = requests.encode_request(requests.REPLICATE, 0, 0, [header, *strings])
+    return runtime.client.back_up_here(frame)
+
+
 def _accept_here(
-    runtime: Runtime, owner: int, changes: list[Change], writes: list[ExecutedWrite]
+    runtime: Runtime, writes: list[ExecutedWrite], strings: list[bytes]
 ) -> Steps[int]:
+    if _accept_at_once(runtime, writes, strings):
+        return HIT
+    owner, changes = writes[0].owner, map(requests.decode_change, strings)
     clock = Clock(monotonic(), time_ns())
     is_late = clock.now > _find_deadline(runtime, writes)
     try:
