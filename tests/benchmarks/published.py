@@ -31,6 +31,7 @@ COMMANDS = {
     "remote": "bench_remote.py --lab",
     "interfaces": "bench_interfaces.py",
     "backups": "bench_backups.py",
+    "commits": "bench_commits.py",
     "busiest_hour": "bench_busiest_hour.py --plot docs/images/busiest-hour.svg",
     "round_trips": "bench_busiest_hour.py --round-trip-ms 0.7 --rates 45 60 90",
     "ordinary_load": f"{LIGHT_SITE} --cores 1 --rates 20 20 20 --round-trip-ms 0.5"

@@ -6,7 +6,10 @@ import random
 import signal
 import socket
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from hashlib import sha256
 from itertools import count
 from unittest.mock import patch
 
@@ -18,7 +21,15 @@ from meshcache.transport import connections
 from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import PeerRequest
 from meshcache.transport.tcp import connect
-from meshcache.wire.requests import GOODBYE, HIT, READ, TAKE, WRITE, encode_reply
+from meshcache.wire.requests import (
+    GOODBYE,
+    HIT,
+    READ,
+    TAKE,
+    WRITE,
+    encode_reply,
+    encode_request,
+)
 from tests.fuzz.test_seeded import mutate
 
 pytestmark = pytest.mark.usefixtures("compiled")
@@ -120,6 +131,28 @@ def test_usual_replies_need_no_python_and_keep_no_reference(listener, check_leak
             assert all(end.recv(999) for end in wires.ends)
 
         check_leaks(work, *wires.sockets, *parts, parts[0].strings)
+
+
+def test_a_request_that_does_not_fit_the_socket_is_sent_whole(listener):
+    large = random.Random(1).randbytes(20_000_000)
+    expected = frame(encode_request(WRITE, 1, EPOCH, [large]))
+    with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+        wires = Wires(stack, listener, 1, patience=5)
+        (part,), (end,) = wires.make_parts(WRITE), wires.ends
+        part.strings, part.expires = [large], monotonic() + 30
+        part.upstream.late_after = part.upstream.patience = NEVER
+
+        def answer():
+            time.sleep(0.05)  # The buffers fill meanwhile.
+            request = end.recv(len(expected), socket.MSG_WAITALL)
+            end.sendall(reply(1))
+            return request
+
+        received = pool.submit(answer)
+        (items,) = wires.pool.exchange([part], part.expires)
+
+    assert b"value" == items[0][1]
+    assert sha256(expected).digest() == sha256(received.result()).digest()
 
 
 def test_a_request_on_a_broken_connection_counts_as_unsent(listener):

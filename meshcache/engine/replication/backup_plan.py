@@ -343,11 +343,15 @@ class BackupPlan:
             useful = (waiting & backup.complete) | (waiting & backup.inherited)
             backup.set_wanted(targets | useful if useful else targets, targets)
 
-    def record_progress(self, *, changed: bool = False) -> None:
-        """Write to the store how far the backups have come."""
+    def record_progress(self, *, changed: bool = False, has_moved: bool = True) -> None:
+        """Write to the store how far the backups have come.
+
+        Unless a cursor *has_moved*, this need not compare those of all hosts.
+        """
         if self._role.is_held:
             has_news = changed or any(b.has_progressed for b in self.backups.values())
-            self._record_positions(changed=has_news)
+            if has_news or has_moved:
+                self._record_positions(changed=has_news)
             if changed:
                 self._count_protected()
             self.record_lag()
@@ -405,8 +409,14 @@ class BackupPlan:
 
     def _find_slowest(self, segment: int) -> StreamCursor:
         """Return a position in a segment's log that every backup has reached."""
-        cursors = (backup.cursors.get(segment) for backup in self.backups.values())
-        started = [each.log_position for each in cursors if each and each.log_id]
-        if len({log_id for log_id, _, _ in started}) != 1:
+        started = [
+            at
+            for backup in self.backups.values()
+            if (at := backup.cursors.get(segment)) and at.log_id
+        ]
+        if not started:
             return StreamCursor()
-        return StreamCursor(*map(min, zip(*started, strict=True)))
+        log_ids, small, main, *_ = zip(*started, strict=True)
+        if len({*log_ids}) > 1:
+            return StreamCursor()
+        return StreamCursor(log_ids[0], min(small), min(main))

@@ -40,9 +40,12 @@ REQUEST_DELAY: Final = 0.02
 def choose_checks(checked_at: Mapping[bytes, float], now: float) -> list[bytes]:
     """Return the backup hosts whose turn it is at this heartbeat; mostly one."""
     count = ceil(len(checked_at) * HEARTBEAT_INTERVAL / MAX_CHECK_INTERVAL)
-    before = now - MIN_CHECK_INTERVAL + HEARTBEAT_INTERVAL / 2
-    oldest = sorted(checked_at, key=checked_at.__getitem__)[:count]
-    return [host_id for host_id in oldest if checked_at[host_id] < before]
+    chosen: list[bytes] = []
+    for host_id in sorted(checked_at, key=checked_at.__getitem__)[:count]:
+        interval = MAX_CHECK_INTERVAL if chosen else MIN_CHECK_INTERVAL
+        if checked_at[host_id] < now - interval + HEARTBEAT_INTERVAL / 2:
+            chosen.append(host_id)
+    return chosen
 
 
 def is_worth_checking(size: int, records: int, unsent: int) -> bool:

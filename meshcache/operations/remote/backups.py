@@ -323,12 +323,7 @@ def _replicate(
     trying *since* that time.
     """
     config, failed, delay = runtime.config, dict[_Path, int](), MIN_RETRY_DELAY
-    batches, size = list[_Batch](), 0
-    for path, writes in groups.items():
-        strings = _encode_writes(writes)
-        size += sum(map(len, strings))
-        for each in split_batches(config, strings):
-            batches.append((path, strings[each]))
+    batches, size = _encode_batches(runtime, groups)
     transfer, paused, waited = size / MIN_BYTES_PER_SECOND, 0.0, monotonic() - since
     waited = waited if waited < config.request_timeout / 2 else 0.0  # A short attempt.
     until = find_busy_deadline(runtime) + transfer
@@ -358,6 +353,18 @@ def _replicate(
                     yield from _renew_deadlines(runtime, groups[path])
         batches, delay = left, min(2 * delay, MAX_REFUSAL_DELAY)
     return failed
+
+
+def _encode_batches(runtime: Runtime, groups: _Groups) -> tuple[list[_Batch], int]:
+    """Return the changes of *groups* within the limits of a request, and their size."""
+    batches: list[_Batch] = []
+    size = 0
+    for path, writes in groups.items():
+        strings = _encode_writes(writes)
+        size += sum(map(len, strings))
+        for each in split_batches(runtime.config, strings):
+            batches.append((path, strings[each]))  # noqa: PERF401 - mostly one
+    return batches, size
 
 
 def _is_worth_retrying(status: int, timeouts: float) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication.pushes import (
     MIN_CHECK_INTERVAL,
@@ -156,3 +157,16 @@ def test_the_backup_hosts_are_checked_in_turn(hosts, seconds):
             checked_at[host_id] = now
 
     assert {seconds} == {*intervals[hosts:]}
+
+
+@pytest.mark.parametrize("hosts", [21, 30, 49])
+def test_a_large_cluster_makes_no_more_checks_than_it_must(hosts):
+    checked_at = {bytes([number]): -NEVER for number in range(hosts)}
+    intervals = []
+
+    for now in range(400):
+        for host_id in choose_checks(checked_at, now):
+            intervals.append(now - checked_at[host_id])
+            checked_at[host_id] = now
+
+    assert 20 == max(intervals[hosts:]) == min(intervals[-hosts:])
