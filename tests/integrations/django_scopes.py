@@ -10,7 +10,12 @@ from itertools import product
 from zoneinfo import ZoneInfo
 
 import django
-from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from asgiref.sync import (
+    SyncToAsync,
+    ThreadSensitiveContext,
+    async_to_sync,
+    sync_to_async,
+)
 from django.conf import settings
 from django.core.cache import cache
 from django.db import connection, connections
@@ -229,6 +234,44 @@ def backend_has_the_tenant_that_a_job_sets_before_asyncio_run(folder):
         assert dict.fromkeys("abcd", tenant.name) == cache.get_many([*"abcd"])
         asyncio.run(delete_all())
         assert {} == cache.get_many([*"abcd"])
+
+
+def concurrent_tasks_of_a_job_keep_the_tenants_of_some_keys(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: tenant.name + key if "/" in key else key)
+
+    async def store(name):
+        tenant.name = name
+        await cache.aset(key="/a", value=name)
+
+    async def work():
+        await asyncio.gather(*map(store, "ab"))
+
+    async def request():
+        async with ThreadSensitiveContext():
+            await asyncio.to_thread(asyncio.run, work())
+
+    for job in work, request:
+        cache.clear()
+        asyncio.run(job())
+        assert ["a", "b"] == [cache.get("/a") for tenant.name in "ab"]
+
+
+def job_stores_results_for_the_requests_of_its_tenant(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+    one, _ = define_async_functions(lambda: loads.append(1))
+    tenant.name = "a"
+    asyncio.run(one())
+    async_to_sync(one)()
+    assert 1 == len(loads)
+
+
+def job_uses_its_own_tenant_if_no_thread_can_be_asked(folder):
+    configure(folder, make_key)
+    cache.set("a", 1)
+    SyncToAsync.single_thread_executor.shutdown()  # As when Python exits.
+    assert asyncio.run(cache.adelete("a"))
 
 
 def backend_has_the_tenant_that_a_job_sets_in_the_orm_s_thread(folder):

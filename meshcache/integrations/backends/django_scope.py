@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import tzinfo
 from functools import cache, partial
@@ -23,8 +24,8 @@ from django.utils.translation import get_language, trans_real
 
 from meshcache.integrations.backends.django_threads import (
     call_in_thread,
-    has_own_tenant,
     is_in_asgi_request,
+    read_for_task,
     use_own_thread,
 )
 from meshcache.logs import Logger
@@ -36,6 +37,10 @@ from meshcache.runtime.loading.scopes import ScopeReader, ScopeValue, Unreadable
 
 _SETTINGS: Final = frozenset({"CACHES", "LANGUAGE_CODE", "MIDDLEWARE", "TIME_ZONE"})
 _MAX_THREAD_WAIT: Final = 1.0
+_BUSY_THREAD: Final = Unreadable(
+    "TimeoutError: KEY_FUNCTION needs the request's thread, which runs a slow query, "
+    "or waits for this call without async_to_sync"
+)
 
 _log: Final = Logger("meshcache.integrations")
 _import = cache(import_string)
@@ -69,21 +74,14 @@ def _list_key_functions() -> list[Any]:
 
 
 async def _read_for_task(read: Callable[[], object]) -> object:
-    """Return the tenant of the ORM's thread, and the task's own if it has set one."""
-    if is_in_asgi_request():
-        try:
-            async with asyncio.timeout(_MAX_THREAD_WAIT):
-                return await call_in_thread(read)
-        except TimeoutError:
-            return Unreadable(
-                "TimeoutError, as the request's thread, which has the tenant, is busy; "
-                "a sync view must wait for a coroutine with async_to_sync"
-            )
-    own = read() if has_own_tenant(read, read) else UNSET
-    tenant = await call_in_thread(read)
-    if own is UNSET or own == tenant or type(own) is Unreadable:
-        return tenant
-    return own if type(tenant) is Unreadable else repr((tenant, own))
+    """Return the tenant of a task. If two threads have set one, both count."""
+    if not is_in_asgi_request():
+        return await read_for_task(read, lambda *tenants: repr(tenants))
+    found: list[object] = []  # It may have been read while this loop stood still.
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_MAX_THREAD_WAIT):
+            await call_in_thread(lambda: found.append(read()))
+    return found[0] if found else _BUSY_THREAD
 
 
 # --- the language and the time zone --------------------------------------------------

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable, Hashable
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from contextvars import copy_context
 from traceback import walk_stack
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 from meshcache.interrupts import is_interrupt
+from meshcache.runtime.loading.scopes import Unreadable
 
 Result = TypeVar("Result")
-
-_MAX_KNOWN_TENANTS: Final = 4096
-
-_is_set: Final[dict[tuple[Hashable, Hashable], bool]] = {}
-"""For a key function and a result of it, whether a new thread gets another."""
 
 
 async def call_in_thread(function: Callable[..., Result], *args: Any) -> Result:
@@ -41,49 +36,68 @@ def _is_inside_sync_to_async() -> bool:
 
 
 def is_in_asgi_request() -> bool:
-    """Return whether this task's request has a thread, and shares the loop's."""
-    return SyncToAsync.thread_sensitive_context.get(None) is not None
+    """Return whether this task's request has a thread, and shares a server's loop."""
+    has_thread = SyncToAsync.thread_sensitive_context.get(None) is not None
+    return has_thread and threading.current_thread() is threading.main_thread()
 
 
-def has_own_tenant(kind: Hashable, read: Callable[[], Hashable]) -> bool:
-    """Return whether this task's thread has set what *read* returns.
+def read_for_task(
+    read: Callable[[], Result],
+    combine: Callable[[Result, Result], Result] | None = None,
+) -> Awaitable[Result]:
+    """Call *read*, which depends on the tenant, in the thread that has set that.
 
-    A job that sets a thread-local before `asyncio.run` has done so. Equal *kind* and
-    result mean the same tenant. What the loop of an ASGI server has set does not count,
-    since it belongs to no request.
+    In an ASGI request, that is the request's thread. A job may have used its own before
+    `asyncio.run`, or the ORM's. If it has set both, its own wins, unless you *combine*
+    their results. The own is read now, since another task may change it.
     """
     if is_in_asgi_request() or (own := _try_reading(read)) is None:
-        return False
-    if (is_set := _is_set.get((kind, own))) is None:
-        if len(_is_set) >= _MAX_KNOWN_TENANTS:
-            _is_set.clear()
-        is_set = _is_set[kind, own] = own != _read_in_new_thread(read)
-    return is_set
+        return call_in_thread(read)
+    return _choose_thread(read, own, combine)
 
 
-def _try_reading(read: Callable[[], Hashable]) -> Hashable:
-    """Return None if *read* raises, as for a missing tenant or a query on the loop."""
+async def _choose_thread(
+    read: Callable[[], Result],
+    own: Result,
+    combine: Callable[[Result, Result], Result] | None,
+) -> Result:
     try:
-        return read()
+        theirs: Result | None = await call_in_thread(_try_reading, read)
+        if theirs is None or theirs == own:
+            return own
+        unset = await _read_in_new_thread(read)
+    except RuntimeError:  # The ORM's thread waits for this task, or Python is exiting.
+        return own
+    if own == unset:
+        return theirs
+    return own if combine is None or theirs == unset else combine(theirs, own)
+
+
+def _try_reading(read: Callable[[], Result]) -> Result | None:
+    """Return None if *read* fails, as for a missing tenant or a query on the loop."""
+    try:
+        value = read()
     except Exception as error:
         if is_interrupt(error):
             raise
         return None
+    return None if type(value) is Unreadable else value
 
 
-def _read_in_new_thread(read: Callable[[], Hashable]) -> Hashable:
-    """Block, so that no other task can change the tenant of this thread meanwhile."""
-
-    def read_and_close() -> Hashable:
+async def _read_in_new_thread(read: Callable[[], Result]) -> Result | None:
+    def read_and_close() -> Result | None:
         try:
             return _try_reading(read)
         finally:
             connections.close_all()
 
-    # Only asgiref passes on the values of its locals, such as the language.
-    reading = sync_to_async(read_and_close, thread_sensitive=False)
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(copy_context().run, asyncio.run, reading()).result()
+    pool = ThreadPoolExecutor(1)
+    try:  # Only asgiref passes on the values of its locals, such as the language.
+        return await sync_to_async(
+            read_and_close, thread_sensitive=False, executor=pool
+        )()
+    finally:
+        pool.shutdown(wait=False)
 
 
 @asynccontextmanager

@@ -353,6 +353,7 @@ def test_a_stuck_lock_fails_a_write_and_keeps_the_partition(mesh, monkeypatch):
         yield
 
     with monkeypatch.context() as patch:
+        patch.setattr("meshcache.operations.writes.write_here", lambda *_: None)
         patch.setattr(Store, "write", fail)
         cache = mesh.cache
         lenient = {"on_unreachable": "ignore"}
@@ -370,9 +371,11 @@ def test_a_write_waits_for_a_stuck_lock(mesh, monkeypatch):
             raise LockUnavailable
         return (yield from write(*arguments))
 
+    monkeypatch.setattr("meshcache.operations.writes.write_here", lambda *_: None)
     monkeypatch.setattr(Store, "write", write_later)
 
     assert call(mesh, "host-0", "aset", key, "new")
+    assert until <= mesh.simulator.now
     assert "new" == call(mesh, "host-2", "aget", key)
 
 

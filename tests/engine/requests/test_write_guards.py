@@ -43,6 +43,7 @@ def test_a_write_that_fails_once_on_its_own_host_is_retried(world, monkeypatch, 
 
     with monkeypatch.context() as patch:
         patch.setattr(Store, "holds", lambda *_: False)  # As if it were still arriving.
+        patch.setattr("meshcache.operations.writes.write_here", lambda *_: None)
         patch.setattr(writes, "apply_write", fail_once)
         result = mesh.do(0, mesh.write, key, b"new")
 
