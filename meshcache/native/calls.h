@@ -31,6 +31,7 @@ typedef struct {
     uint64_t hashed, stamp;
     Py_ssize_t part; /* Its request, or NO_PART if a copy has answered. */
     call_item item;
+    int is_executed; /* By this host. */
 } call_key;
 
 /* The request to one host. */
@@ -963,21 +964,18 @@ client_close_shelf(const client *node, const shelf *from, const reply *to)
     return !PyErr_Occurred();
 }
 
-/* Execute the change at a POSITION, and take its result. */
+/* Execute the change at a POSITION, and append its item. */
 static int
-call_write_here(call *self, Py_ssize_t position, const shelf *from, reply *to)
+call_write_here(const call *self, Py_ssize_t position, const shelf *from, reply *to,
+                held_lock *lock)
 {
     PyObject *const *fields = PySequence_Fast_ITEMS(PyTuple_GET_ITEM(self->changes, position));
-    change one = {.of.now = self->started, .verb = (int)(self->verb & ~VERB_BACKED_UP), .has_gil = 1};
+    change one = {.of.now = self->started, .verb = (int)(self->verb & ~VERB_BACKED_UP)};
     one.ttl_ms = PyLong_AsLong(fields[CHANGE_TTL]);
     one.delta = PyErr_Occurred() ? 0 : PyLong_AsLong(fields[CHANGE_DELTA]);
-    to->used = 0;
-    if (PyErr_Occurred() || !as_word(fields[CHANGE_WHEN], &one.when) ||
-        !as_bytes(fields[CHANGE_KEY], &one.of) || !as_value(fields[CHANGE_VALUE], &one.of) ||
-        !reply_change(to, from, &one, (int)(self->verb & VERB_BACKED_UP)) || PyErr_Occurred())
-        return 0;
-    self->keys[position].item = item_at(to->start);
-    return call_take_write(self, position);
+    return !PyErr_Occurred() && as_word(fields[CHANGE_WHEN], &one.when) &&
+           as_bytes(fields[CHANGE_KEY], &one.of) && as_value(fields[CHANGE_VALUE], &one.of) &&
+           reply_change(to, from, &one, (int)(self->verb & VERB_BACKED_UP), lock);
 }
 
 /* Execute the changes of this host's keys. The first that is for Python gets the result False,
@@ -986,13 +984,26 @@ static void
 call_write_all_here(call *self, const shelf *from, reply *to)
 {
     const uint64_t *floors = self->client->floors.buf;
+    held_lock lock = {.has_gil = 1};
     int is_done = 1;
     for (Py_ssize_t each = 0; each < self->key_count && !PyErr_Occurred(); each++) {
-        if (load(floors + (self->keys[each].hashed >> PARTITION_SHIFT)) & (LEAVING | ARRIVING))
+        call_key *key = self->keys + each;
+        if (load(floors + (key->hashed >> PARTITION_SHIFT)) & (LEAVING | ARRIVING))
             continue;
-        is_done = is_done && call_write_here(self, each, from, to);
+        key->is_executed = is_done = is_done && call_write_here(self, each, from, to, &lock);
         if (!is_done && !PyErr_Occurred())
             PyList_SetItem(self->results, each, Py_NewRef(Py_False));
+    }
+    /* Before objects are made, since a garbage collection can run any code. */
+    held_release(&lock);
+    const char *at = to->start;
+    for (Py_ssize_t each = 0; each < self->key_count && !PyErr_Occurred(); each++) {
+        call_key *key = self->keys + each;
+        if (!key->is_executed)
+            continue;
+        key->item = item_at(at);
+        at += ANSWER_ITEM + key->item.size;
+        call_take_write(self, each);
     }
 }
 

@@ -30,7 +30,6 @@ typedef struct {
     int64_t ttl_ms, delta;
     uint64_t when;
     double deadline; /* 0 for none. */
-    int has_gil; /* If so, Python wakes the waiters of a load, and that may raise. */
     int is_hit;
     uint8_t number[NUMBER_BYTES]; /* The counter after an incr. */
     size_t number_size;
@@ -203,13 +202,17 @@ change_plan(change *self, old_value *old)
     return PLAN_WRITE;
 }
 
-/* Execute a change; 0 if nothing was done. Afterwards its request has no value. */
+/* Execute a change; 0 if nothing was done. Afterwards its request has no value. The caller
+ * releases the LOCK. */
 static int
-change_apply(change *self, segment *in)
+change_apply(change *self, segment *in, held_lock *lock)
 {
     request *of = &self->of;
-    if (self->when == WHEN_PROGRAM || !quiet_enter(in, of))
+    if (self->when == WHEN_PROGRAM || !held_acquire(lock, in) ||
+        in->entries.floors[of->hashed >> PARTITION_SHIFT] & (LEAVING | ARRIVING))
         return 0;
+    if (!of->wall)
+        of->wall = wall_time();
     old_value old = {0};
     int is_blind = self->verb == VERB_SET && self->when == WHEN_ANYTHING;
     enum plan plan =
@@ -223,10 +226,6 @@ change_apply(change *self, segment *in)
         else if (!is_blind && of->value)
             entries_set_rank(&in->entries, of, RANKS - 1);
     }
-    if (self->has_gil)
-        segment_leave(in);
-    else
-        quiet_leave(in);
     self->has_stored = plan == PLAN_WRITE && of->value;
     if (!self->has_stored || self->verb == VERB_SET || of->valued > STORED_BYTES)
         self->stored = NULL;

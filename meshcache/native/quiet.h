@@ -10,7 +10,7 @@
 #include "segment.h"
 #include "wakeups.h"
 
-enum { QUIET_LOCK_TRIES = 20 };
+enum { QUIET_LOCK_TRIES = 20, HELD_CHANGES = 16 };
 
 /* A lease as its row has it, and who of another host is to have it. */
 typedef struct {
@@ -56,13 +56,44 @@ quiet_leave(segment *self)
         wake_port(ended.port[each]);
 }
 
+/* The lock that consecutive changes of one segment share, since it costs more than each. */
+typedef struct {
+    segment *in; /* Or NULL. */
+    int changes;
+    int has_gil; /* If so, Python wakes the waiters of a load, and that may raise. */
+} held_lock;
+
+static void
+held_release(held_lock *self)
+{
+    if (self->in && self->has_gil)
+        segment_leave(self->in);
+    else if (self->in)
+        quiet_leave(self->in);
+    self->in = NULL;
+}
+
+/* Have the lock of a segment for one more change; 0 if it is taken, or on an error. */
+static int
+held_acquire(held_lock *self, segment *in)
+{
+    if (self->in == in && ++self->changes < HELD_CHANGES && !in->leases.ended &&
+        in->entries.worked <= BUDGET_MIN)
+        return 1;
+    held_release(self);
+    if ((self->has_gil && PyErr_Occurred()) || !quiet_lock(in))
+        return 0;
+    self->in = in;
+    self->changes = 0;
+    return 1;
+}
+
 static int
 quiet_enter(segment *self, request *of)
 {
     if (!quiet_lock(self))
         return 0;
-    if (!of->wall)
-        of->wall = wall_time();
+    of->wall = wall_time();
     if (!(self->entries.floors[of->hashed >> PARTITION_SHIFT] & (LEAVING | ARRIVING)))
         return 1;
     segment_unlock(self);

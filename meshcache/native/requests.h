@@ -473,7 +473,7 @@ reply_backups(char *at, const segment *in, const change *one)
 
 /* Execute a change, and append its item; 0 if that is for Python. */
 static int
-reply_change(reply *to, const shelf *from, change *one, int is_backed_up)
+reply_change(reply *to, const shelf *from, change *one, int is_backed_up, held_lock *lock)
 {
     uint8_t stored[STORED_BYTES];
     size_t spare = is_backed_up ? BACKUP_HEAD + 8 * BACKUP_SLOTS + STORED_BYTES : 0;
@@ -486,7 +486,7 @@ reply_change(reply *to, const shelf *from, change *one, int is_backed_up)
     /* Nothing may fail once it is executed. */
     char *item = reply_room(to, ANSWER_ITEM + spare + NUMBER_BYTES + 8 * HOST_ROWS);
     to->used = used;
-    if (!item || (long long)of->valued > from->most_value || !change_apply(one, in))
+    if (!item || (long long)of->valued > from->most_value || !change_apply(one, in, lock))
         return 0;
     size_t size = is_backed_up ? reply_backups(item + ANSWER_ITEM, in, one) : 0;
     one->stored = NULL;
@@ -528,19 +528,21 @@ reply_write(reply *to, const shelf *from, const char *start, size_t size, double
         PUT(uint16_t, to->start + 2, 1);
         return 1;
     }
+    held_lock lock = {0};
     for (at = verb.at + verb.size; request_next_change(&at, end, now, &one); done++) {
         one.verb = (uint8_t)verb.at[0] & ~VERB_BACKED_UP;
         one.deadline = deadline;
-        if (!reply_change(to, from, &one, (uint8_t)verb.at[0] & VERB_BACKED_UP))
+        if (!reply_change(to, from, &one, (uint8_t)verb.at[0] & VERB_BACKED_UP, &lock))
             break;
     }
+    held_release(&lock);
     PUT(uint16_t, to->start + 2, (uint16_t)done);
     return done > 0;
 }
 
 /* Apply one change of a REPLICATE to its backup; 0 if that is for Python. */
 static int
-reply_replica(const shelf *from, change *one)
+reply_replica(const shelf *from, change *one, held_lock *lock)
 {
     request *of = &one->of;
     of->hashed = key_hash(of->key, of->length);
@@ -549,7 +551,7 @@ reply_replica(const shelf *from, change *one)
                   : one->ttl_ms   ? of->now + (double)one->ttl_ms / 1000
                                   : 0.0;
     segment *in = segment_of(from->segments, of->hashed);
-    if (one->when < VERSION || (long long)of->valued > from->most_value || !quiet_lock(in))
+    if (one->when < VERSION || (long long)of->valued > from->most_value || !held_acquire(lock, in))
         return 0;
     uint64_t floor = load(in->entries.floors + (of->hashed >> PARTITION_SHIFT));
     uint64_t code;
@@ -558,7 +560,6 @@ reply_replica(const shelf *from, change *one)
                    ? segment_merged(in, of, one->when, FROM_PEER, 0)
                    : AWAY;
     while (segment_grow(in, code));
-    segment_unlock(in);
     return code == NOTHING || code >= VERSION;
 }
 
@@ -581,11 +582,15 @@ reply_replicate(reply *to, const shelf *from, const char *start, size_t size, do
     if (at != end)
         return 0;
     const segment *changed = NULL;
-    for (at = head.at + head.size; request_next_change(&at, end, now, &one);) {
-        if (!reply_replica(from, &one))
-            return 0;
+    held_lock lock = {0};
+    int is_done = 1;
+    for (at = head.at + head.size; is_done && request_next_change(&at, end, now, &one);) {
+        is_done = reply_replica(from, &one, &lock);
         changed = segment_of(from->segments, one.of.hashed);
     }
+    held_release(&lock);
+    if (!is_done)
+        return 0;
     /* Afterwards: a backup that is handed on must have had these changes by then. */
     if (backups_is_dead(tables, GET(uint64_t, head.at + 1 + sizeof(double))))
         return 0;
