@@ -4,6 +4,7 @@ import asyncio
 import sys
 import tempfile
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import product
@@ -335,6 +336,66 @@ def sync_view_under_asgi_may_block_on_a_memoized_coroutine(folder):
             assert 2 == await one()
 
     asyncio.run(request())
+
+
+def sync_view_under_asgi_may_block_on_a_loop_in_another_thread(folder):
+    configure(folder, make_key)
+    one, _ = define_async_functions(lambda: 5)
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+
+    @sync_to_async
+    def view():
+        return asyncio.run_coroutine_threadsafe(one(), loop).result(20)
+
+    async def request():
+        async with ThreadSensitiveContext():
+            return await view()
+
+    assert 5 == asyncio.run(request())
+
+
+def refresh_in_a_worker_thread_does_not_query_without_its_tenant(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+
+    @meshcache.memoize(name="query", identity="code", ttl=0.05, stale=600)
+    async def query():
+        loads.append(await sync_to_async(getattr)(tenant, "name", "public"))
+        return loads[-1]
+
+    async def work():
+        tenant.name = "a"
+        await sync_to_async(setattr)(tenant, "name", "a")
+        async with asyncio.timeout(20):
+            while len(loads) < 3:
+                assert "a" == await query()
+                await asyncio.sleep(0.02)
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(asyncio.run, work()).result()
+
+
+def async_methods_use_the_keys_of_a_subclass(folder):
+    configure(folder, make_key)
+    from meshcache.integrations.django import MeshCache
+
+    class ShopCache(MeshCache):
+        def make_and_validate_key(self, key, version=None):
+            return super().make_and_validate_key(f"shop/{key}", version) + "/eu"
+
+    backend = ShopCache("shop", {"KEY_FUNCTION": make_key})
+
+    async def write():
+        await backend.aset("a", 1)
+        await backend.aset_many({"b": 2, "c": 3, "d": 4})
+        assert await backend.aadd("e", 5)
+        assert (2, True) == (await backend.aincr("a"), await backend.atouch("b"))
+        assert await backend.adelete("c")
+        await backend.adelete_many(["d"])
+
+    asyncio.run(write())
+    assert {"a": 2, "b": 2, "e": 5} == backend.get_many([*"abcde"])
 
 
 def sync_view_under_asgi_may_use_asyncio_run(folder):

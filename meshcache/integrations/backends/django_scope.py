@@ -24,6 +24,7 @@ from django.utils.translation import get_language, trans_real
 
 from meshcache.integrations.backends.django_threads import (
     call_in_thread,
+    has_request_thread,
     is_in_asgi_request,
     read_for_task,
     use_own_thread,
@@ -75,11 +76,14 @@ def _list_key_functions() -> list[Any]:
 
 async def _read_for_task(read: Callable[[], object]) -> object:
     """Return the tenant of a task. If two threads have set one, both count."""
-    if not is_in_asgi_request():
-        return await read_for_task(read, lambda *tenants: repr(tenants))
+    read_both = partial(read_for_task, read, lambda *tenants: repr(tenants))
+    if not has_request_thread():
+        return await read_both()
     found: list[object] = []  # It may have been read while this loop stood still.
     with suppress(TimeoutError):
         async with asyncio.timeout(_MAX_THREAD_WAIT):
+            if not is_in_asgi_request():
+                return await read_both()
             await call_in_thread(lambda: found.append(read()))
     return found[0] if found else _BUSY_THREAD
 

@@ -7,8 +7,9 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from traceback import walk_stack
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import connections
@@ -17,6 +18,11 @@ from meshcache.interrupts import is_interrupt
 from meshcache.runtime.loading.scopes import Unreadable
 
 Result = TypeVar("Result")
+
+_background_thread: Final[ContextVar[threading.Thread | None]] = ContextVar(
+    "meshcache_background_thread", default=None
+)
+"""The thread of a background load's loop, whose tenant its queries do not have."""
 
 
 async def call_in_thread(function: Callable[..., Result], *args: Any) -> Result:
@@ -35,10 +41,15 @@ def _is_inside_sync_to_async() -> bool:
     return any(frame.f_code is handler for frame, _ in frames)
 
 
+def has_request_thread() -> bool:
+    """Return whether this task's ORM thread is that of a request or background load."""
+    return SyncToAsync.thread_sensitive_context.get(None) is not None
+
+
 def is_in_asgi_request() -> bool:
-    """Return whether this task's request has a thread, and shares a server's loop."""
-    has_thread = SyncToAsync.thread_sensitive_context.get(None) is not None
-    return has_thread and threading.current_thread() is threading.main_thread()
+    """Return whether it has such a thread, and is no job with a loop of its own."""
+    loop_thread = _background_thread.get() or threading.main_thread()
+    return has_request_thread() and threading.current_thread() is loop_thread
 
 
 def read_for_task(
@@ -112,8 +123,10 @@ async def use_own_thread() -> AsyncIterator[None]:
     async with own:
         if own.token is None:  # It has joined the request's context instead.
             own.token = SyncToAsync.thread_sensitive_context.set(own)
+        token = _background_thread.set(threading.current_thread())
         try:
             yield
         finally:
+            _background_thread.reset(token)
             if own in SyncToAsync.context_to_thread_executor:
                 await sync_to_async(connections.close_all)()
