@@ -579,13 +579,15 @@ reply_replicate(reply *to, const shelf *from, const char *start, size_t size, do
     for (int each = 0; each < count; each++)
         if (!request_next_change(&at, end, now, &one))
             return 0;
-    if (at != end)
+    if (at != end || !reply_begin(to, start, 1))
         return 0;
     const segment *changed = NULL;
     held_lock lock = {0};
     int is_done = 1;
     for (at = head.at + head.size; is_done && request_next_change(&at, end, now, &one);) {
         is_done = reply_replica(from, &one, &lock);
+        if (changed) /* The last segment is checked below. */
+            reply_check_log(to, changed);
         changed = segment_of(from->segments, one.of.hashed);
     }
     held_release(&lock);
@@ -594,7 +596,7 @@ reply_replicate(reply *to, const shelf *from, const char *start, size_t size, do
     /* Afterwards: a backup that is handed on must have had these changes by then. */
     if (backups_is_dead(tables, GET(uint64_t, head.at + 1 + sizeof(double))))
         return 0;
-    char *item = reply_begin(to, start, 1) ? reply_room(to, ANSWER_ITEM) : NULL;
+    char *item = reply_room(to, ANSWER_ITEM);
     if (item)
         reply_item(item, STATUS_HIT, 0, 0, changed && backups_is_calm(tables, now), now);
     if (changed)
