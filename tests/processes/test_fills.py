@@ -109,7 +109,8 @@ class Fleet:
     def lines(self) -> list[dict[str, Any]]:
         if not self.log.exists():
             return []
-        found = [json.loads(line) for line in self.log.read_text().splitlines()]
+        *whole, _ = self.log.read_text().split("\n")  # One may be half written.
+        found = [json.loads(line) for line in whole]
         return [line for line in found if line["key"] == self.key]
 
     def count(self, what: str) -> int:

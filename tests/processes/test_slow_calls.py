@@ -208,6 +208,7 @@ def test_a_wait_until_this_host_has_caught_up_is_logged(make_node, name, do):
     trusted = property(lambda _: 0.0 if is_behind else float("inf"))
     with (
         patch.object(type(shared), "trusted_until", trusted),
+        patch.object(cache.region.bind(), "client", None),  # It reads the store.
         undone_later(is_behind.clear),
     ):
         do(cache, "delete", "key")
