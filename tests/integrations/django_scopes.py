@@ -11,6 +11,7 @@ from itertools import product
 from zoneinfo import ZoneInfo
 
 import django
+import pytest
 from asgiref.sync import (
     SyncToAsync,
     ThreadSensitiveContext,
@@ -19,6 +20,7 @@ from asgiref.sync import (
 )
 from django.conf import settings
 from django.core.cache import cache
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections
 from django.http import HttpResponse
 from django.middleware.locale import LocaleMiddleware
@@ -228,7 +230,6 @@ async def delete_all():
 def backend_has_the_tenant_that_a_job_sets_before_asyncio_run(folder):
     tenant = threading.local()
     configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
-    asyncio.run(sync_to_async(setattr)(tenant, "name", "an earlier job's"))
     for tenant.name in "ab":
         asyncio.run(use_async_methods(tenant.name))
     for tenant.name in "ab":
@@ -248,14 +249,8 @@ def concurrent_tasks_of_a_job_keep_the_tenants_of_some_keys(folder):
     async def work():
         await asyncio.gather(*map(store, "ab"))
 
-    async def request():
-        async with ThreadSensitiveContext():
-            await asyncio.to_thread(asyncio.run, work())
-
-    for job in work, request:
-        cache.clear()
-        asyncio.run(job())
-        assert ["a", "b"] == [cache.get("/a") for tenant.name in "ab"]
+    asyncio.run(work())
+    assert ["a", "b"] == [cache.get("/a") for tenant.name in "ab"]
 
 
 def job_stores_results_for_the_requests_of_its_tenant(folder):
@@ -289,20 +284,133 @@ def backend_has_the_tenant_that_a_job_sets_in_the_orm_s_thread(folder):
             assert connection.tenant == cache.get("a")
 
 
-def tenant_that_is_left_on_the_loop_of_an_asgi_server_does_not_count(folder):
+async def serve(view, *args):
+    async with ThreadSensitiveContext():
+        return await view(*args)
+
+
+async def use_backend_without_the_cache(name):
+    assert None is await cache.aset("a", name)
+    assert ["b"] == await cache.aset_many({"b": name})
+    assert name == await cache.aget_or_set("c", lambda: name)
+    assert (0, False) == (await cache.aget("c", 0), await cache.ahas_key("c"))
+    assert {} == await cache.aget_many("abc")
+    assert False is await cache.adelete("d")
+    await cache.adelete_many("e")
+    for write in cache.aadd, cache.aincr, cache.atouch:
+        with pytest.raises(ImproperlyConfigured, match="context variable"):
+            await write("c", 1)
+
+
+def tenant_that_middleware_sets_on_a_server_s_loop_is_not_shared(folder):
+    configure(folder, make_key)
+    one, many = define_async_functions(lambda: loads.append(1) or connection.tenant)
+
+    async def view(name):
+        connection.tenant = name
+        assert name == await one() == (await many([1]))[1]
+        await use_backend_without_the_cache(name)
+
+    for name in "xyxy":
+        for connection.tenant in name, "public":
+            cache.set_many(dict.fromkeys("abcde", "old"))
+        asyncio.run(serve(view, name))
+        for connection.tenant in name, "public":
+            assert {"c": "old"} == cache.get_many("abcde")
+    assert 4 == len(loads)
+
+
+def tenant_that_is_left_on_a_server_s_loop_is_not_shared(folder):
     tenant = threading.local()
     configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+    session = "django.contrib.sessions.cache1"
 
-    async def request(name):
-        async with ThreadSensitiveContext():
+    @meshcache.memoize(name="query", identity="code")
+    async def query():
+        loads.append(1)
+        return await sync_to_async(getattr)(tenant, "name", None)
+
+    async def view(name):
+        if name is not None:
             await sync_to_async(setattr)(tenant, "name", name)
-            await use_async_methods(name)
+        assert name == await query()
+        await use_backend_without_the_cache(name)
+        await cache.aset(session, name)
+        assert name == await cache.aget(session, 0)
+        assert name == await sync_to_async(cache.get)(session, 0)
 
-    tenant.name = "the last one of a warm-up"
-    for name in "ab":
-        asyncio.run(request(name))
-    for tenant.name in "ab":
-        assert tenant.name == cache.get("a")
+    def run_server():
+        tenant.name = "the last one of a warm-up"
+        cache.set("c", "secret")
+        for name in "x", "y", None:
+            asyncio.run(serve(view, name))
+
+    run_server()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(run_server).result()
+    assert 3 == len(loads)
+
+
+def tenant_that_an_earlier_job_has_left_is_not_shared(folder):
+    tenant = threading.local()
+    configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")
+    read_tenant = sync_to_async(lambda: getattr(tenant, "name", None))
+    one, _ = define_async_functions(lambda: getattr(tenant, "name", None))
+
+    @meshcache.memoize(name="query", identity="code")
+    async def query():
+        return await read_tenant()
+
+    async def work(name, in_orm_s_thread):
+        await sync_to_async(setattr)(tenant, "name", in_orm_s_thread)
+        assert (name, in_orm_s_thread) == (await one(), await query())
+        await use_backend_without_the_cache(name)
+
+    async def work_without_tenant():
+        await cache.aset("rows", await read_tenant())
+        return await query()
+
+    assert None is asyncio.run(work_without_tenant())
+    for tenant.name, other in "xy", "yx", "xz":
+        asyncio.run(work(tenant.name, other))
+    del tenant.name
+    # Its queries still have the last tenant, so their results are that one's.
+    assert "z" == asyncio.run(work_without_tenant())
+    assert None is cache.get("rows", 0)
+
+
+def requests_with_tenants_in_their_threads_start_no_further_threads(folder):
+    threads = set()
+
+    def note_thread(*parts):
+        threads.add(threading.current_thread())
+        return make_key(*parts)
+
+    configure(folder, note_thread)
+    one, _ = define_async_functions(lambda: loads.append(1))
+
+    async def view(name):
+        await sync_to_async(setattr)(connection, "tenant", name)
+        await use_async_methods(name)
+        await one()
+
+    asyncio.run(serve(view, "x"))
+    threads.clear()
+    asyncio.run(serve(view, "y"))
+    assert (2, 2) == (len(threads), len(loads))
+
+
+def tenant_on_a_server_s_loop_is_noticed_if_only_some_keys_have_one(folder):
+    configure(folder, lambda key, *_: make_key(key, *_) if "/" in key else key)
+
+    async def view(name):
+        await sync_to_async(setattr)(connection, "tenant", name)
+        await cache.aset("/a", name)
+        assert name == await cache.aget("/a")
+        connection.tenant = "another"
+        assert None is await cache.aget("/a")
+
+    asyncio.run(serve(view, "x"))
 
 
 def lazy_query_set_is_stored_for_the_tenant_of_a_job(folder):
@@ -502,12 +610,12 @@ def async_refresh_closes_its_connection(folder):
             await sync_to_async(connections.close_all)()
         return found
 
-    async def serve():
+    async def visit():
         async with asyncio.timeout(20):
             while await request() < 3:  # noqa: ASYNC110 - each is a visitor
                 await asyncio.sleep(0.02)
 
-    asyncio.run(serve())
+    asyncio.run(visit())
     assert [None] * 3 == [each.connection for each in used[:3]]
 
 

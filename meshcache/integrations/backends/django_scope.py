@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from datetime import tzinfo
 from functools import cache, partial
@@ -25,7 +24,6 @@ from django.utils.translation import get_language, trans_real
 from meshcache.integrations.backends.django_threads import (
     call_in_thread,
     has_request_thread,
-    is_in_asgi_request,
     read_for_task,
     use_own_thread,
 )
@@ -76,16 +74,22 @@ def _list_key_functions() -> list[Any]:
 
 async def _read_for_task(read: Callable[[], object]) -> object:
     """Return the tenant of a task. If two threads have set one, both count."""
-    read_both = partial(read_for_task, read, lambda *tenants: repr(tenants))
-    if not has_request_thread():
-        return await read_both()
-    found: list[object] = []  # It may have been read while this loop stood still.
-    with suppress(TimeoutError):
+    call = _call_unless_busy if has_request_thread() else call_in_thread
+    try:
+        return await read_for_task(read, read, lambda *both: repr(both), call)
+    except TimeoutError:
+        return _BUSY_THREAD
+
+
+async def _call_unless_busy(function: Callable[..., object], *args: object) -> object:
+    found: list[object] = []
+    try:
         async with asyncio.timeout(_MAX_THREAD_WAIT):
-            if not is_in_asgi_request():
-                return await read_both()
-            await call_in_thread(lambda: found.append(read()))
-    return found[0] if found else _BUSY_THREAD
+            await call_in_thread(lambda: found.append(function(*args)))
+    except TimeoutError:
+        if not found:  # It may have been called while this loop stood still.
+            raise
+    return found[0]
 
 
 # --- the language and the time zone --------------------------------------------------

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import sys
-import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from traceback import walk_stack
 from typing import Any, Final, TypeVar
 
@@ -19,10 +17,10 @@ from meshcache.runtime.loading.scopes import Unreadable
 
 Result = TypeVar("Result")
 
-_background_thread: Final[ContextVar[threading.Thread | None]] = ContextVar(
-    "meshcache_background_thread", default=None
-)
-"""The thread of a background load's loop, whose tenant its queries do not have."""
+_MAX_SAMPLES: Final = 256
+
+_samples_without_tenant: Final[set[Hashable]] = set()
+"""Keys that a thread makes if it has no tenant, and not otherwise."""
 
 
 async def call_in_thread(function: Callable[..., Result], *args: Any) -> Result:
@@ -46,42 +44,60 @@ def has_request_thread() -> bool:
     return SyncToAsync.thread_sensitive_context.get(None) is not None
 
 
-def is_in_asgi_request() -> bool:
-    """Return whether it has such a thread, and is no job with a loop of its own."""
-    loop_thread = _background_thread.get() or threading.main_thread()
-    return has_request_thread() and threading.current_thread() is loop_thread
-
-
 def read_for_task(
     read: Callable[[], Result],
-    combine: Callable[[Result, Result], Result] | None = None,
+    read_sample: Callable[[], Hashable],
+    resolve: Callable[[Result | None, Result], Result],
+    call: Callable[..., Awaitable[Any]] = call_in_thread,
 ) -> Awaitable[Result]:
     """Call *read*, which depends on the tenant, in the thread that has set that.
 
-    In an ASGI request, that is the request's thread. A job may have used its own before
-    `asyncio.run`, or the ORM's. If it has set both, its own wins, unless you *combine*
-    their results. The own is read now, since another task may change it.
+    This is the ORM's thread, unless the loop's own has another tenant. The own is read
+    now, since another task may change it.
+
+    Args:
+        read: makes keys.
+        read_sample: makes one fixed key, by which a loop without a tenant is recognized
+            without starting a thread.
+        resolve: gets the ORM thread's result and the own, if either may be the right
+            one. Only a job's loop is trusted, and only if it alone has a tenant: a
+            server's may have one that a warm-up or another request has left.
+        call: calls a function in the ORM's thread.
     """
-    if is_in_asgi_request() or (own := _try_reading(read)) is None:
-        return call_in_thread(read)
-    return _choose_thread(read, own, combine)
+    own = _try_reading(read)
+    if own is None:
+        return call(read)
+    sample = _try_reading(read_sample)
 
-
-async def _choose_thread(
-    read: Callable[[], Result],
-    own: Result,
-    combine: Callable[[Result, Result], Result] | None,
-) -> Result:
-    try:
-        theirs: Result | None = await call_in_thread(_try_reading, read)
-        if theirs is None or theirs == own:
+    async def choose() -> Result:
+        theirs: Result | None = await call(_try_reading, read)
+        if theirs == own:
             return own
+        if theirs is not None and sample in _samples_without_tenant:
+            return theirs
         unset = await _read_in_new_thread(read)
+        if theirs is not None and own == unset:
+            if sample not in {None, await call(_try_reading, read_sample)}:
+                _remember_sample(sample)
+            return theirs
+        if not has_request_thread() and (theirs is None or theirs == unset):
+            return own
+        return resolve(theirs, own)
+
+    return _fall_back(choose, own)
+
+
+async def _fall_back(choose: Callable[[], Awaitable[Result]], own: Result) -> Result:
+    try:
+        return await choose()
     except RuntimeError:  # The ORM's thread waits for this task, or Python is exiting.
         return own
-    if own == unset:
-        return theirs
-    return own if combine is None or theirs == unset else combine(theirs, own)
+
+
+def _remember_sample(sample: Hashable) -> None:
+    if len(_samples_without_tenant) >= _MAX_SAMPLES:
+        _samples_without_tenant.clear()
+    _samples_without_tenant.add(sample)
 
 
 def _try_reading(read: Callable[[], Result]) -> Result | None:
@@ -123,10 +139,8 @@ async def use_own_thread() -> AsyncIterator[None]:
     async with own:
         if own.token is None:  # It has joined the request's context instead.
             own.token = SyncToAsync.thread_sensitive_context.set(own)
-        token = _background_thread.set(threading.current_thread())
         try:
             yield
         finally:
-            _background_thread.reset(token)
             if own in SyncToAsync.context_to_thread_executor:
                 await sync_to_async(connections.close_all)()
