@@ -413,6 +413,88 @@ def tenant_on_a_server_s_loop_is_noticed_if_only_some_keys_have_one(folder):
     asyncio.run(serve(view, "x"))
 
 
+async def serve_behind_middleware(name, view):
+    @sync_to_async
+    def middleware():
+        connection.tenant = name
+        return async_to_sync(view)()
+
+    return await serve(middleware)
+
+
+def delete_of_a_cancelled_request_keeps_its_tenant(folder):
+    has_ended = threading.Event()
+
+    def make_key_late(*parts):
+        if threading.current_thread() is not threading.main_thread():
+            assert hasattr(connection, "tenant") or has_ended.wait(20)
+        return make_key(*parts)
+
+    configure(folder, make_key_late)
+
+    async def view():
+        deleting = asyncio.create_task(cache.adelete("a"))
+        await asyncio.sleep(0)
+        deleting.cancel()
+        await asyncio.sleep(0)
+        await sync_to_async(int)()  # The delete has had its turn in this thread.
+
+    async def request():
+        await serve_behind_middleware("x", view)
+        has_ended.set()
+        await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
+
+    connection.tenant = "x"
+    cache.set("a", "old")
+    asyncio.run(request())
+    assert None is cache.get("a")
+
+
+def task_that_outlives_its_request_does_not_use_the_public_tenant(folder):
+    configure(folder, make_key)
+    one, _ = define_async_functions(lambda: loads.append(1) or len(loads))
+    has_ended = asyncio.Event()
+
+    async def work():
+        await has_ended.wait()
+        assert (1, 2) == (await one(), await one())
+        with pytest.raises(RuntimeError):  # As its queries and Django's backends do.
+            await cache.aset("a", "secret")
+
+    async def view():
+        await cache.aget("a")
+        return [asyncio.create_task(work())]
+
+    async def request():
+        [task] = await serve_behind_middleware("x", view)
+        has_ended.set()
+        await task
+
+    asyncio.run(request())
+    assert None is cache.get("a")
+
+
+def task_that_outlives_its_request_uses_keys_without_tenants(folder):
+    configure(folder, lambda key, *_: key.upper())
+    has_ended = asyncio.Event()
+
+    async def work():
+        await has_ended.wait()
+        await cache.aset("a", 1)
+
+    async def view():
+        await cache.aget("a")
+        return [asyncio.create_task(work())]
+
+    async def request():
+        [task] = await serve_behind_middleware("x", view)
+        has_ended.set()
+        await task
+
+    asyncio.run(request())
+    assert 1 == cache.get("a")
+
+
 def lazy_query_set_is_stored_for_the_tenant_of_a_job(folder):
     tenant = threading.local()
     configure(folder, lambda key, *_: f"{getattr(tenant, 'name', '')}:{key}")

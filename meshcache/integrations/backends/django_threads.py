@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from traceback import walk_stack
 from typing import Any, Final, TypeVar
 
@@ -63,6 +63,10 @@ def read_for_task(
             one. Only a job's loop is trusted, and only if it alone has a tenant: a
             server's may have one that a warm-up or another request has left.
         call: calls a function in the ORM's thread.
+
+    Raises:
+        RuntimeError: when awaited, if the request has ended, and this site is known to
+            keep tenants in threads.
     """
     own = _try_reading(read)
     if own is None:
@@ -70,28 +74,27 @@ def read_for_task(
     sample = _try_reading(read_sample)
 
     async def choose() -> Result:
-        theirs: Result | None = await call(_try_reading, read)
+        try:
+            theirs: Result | None = await call(_try_reading, read)
+        except RuntimeError:  # That thread has ended, or waits for this task.
+            if has_request_thread() and _samples_without_tenant:
+                raise
+            return own
         if theirs == own:
             return own
         if theirs is not None and sample in _samples_without_tenant:
             return theirs
         unset = await _read_in_new_thread(read)
         if theirs is not None and own == unset:
-            if sample not in {None, await call(_try_reading, read_sample)}:
-                _remember_sample(sample)
+            with suppress(RuntimeError):  # The request may have ended meanwhile.
+                if sample not in {None, await call(_try_reading, read_sample)}:
+                    _remember_sample(sample)
             return theirs
         if not has_request_thread() and (theirs is None or theirs == unset):
             return own
         return resolve(theirs, own)
 
-    return _fall_back(choose, own)
-
-
-async def _fall_back(choose: Callable[[], Awaitable[Result]], own: Result) -> Result:
-    try:
-        return await choose()
-    except RuntimeError:  # The ORM's thread waits for this task, or Python is exiting.
-        return own
+    return choose()
 
 
 def _remember_sample(sample: Hashable) -> None:
@@ -123,6 +126,8 @@ async def _read_in_new_thread(read: Callable[[], Result]) -> Result | None:
         return await sync_to_async(
             read_and_close, thread_sensitive=False, executor=pool
         )()
+    except RuntimeError:  # Python is exiting, or cannot start more threads.
+        return None
     finally:
         pool.shutdown(wait=False)
 
