@@ -452,17 +452,16 @@ def delete_of_a_cancelled_request_keeps_its_tenant(folder):
 
 def task_that_outlives_its_request_does_not_use_the_public_tenant(folder):
     configure(folder, make_key)
-    one, _ = define_async_functions(lambda: loads.append(1) or len(loads))
-    has_ended = asyncio.Event()
+    prices, has_ended = [1], asyncio.Event()
+    one, _ = define_async_functions(lambda: prices[-1])
 
     async def work():
         await has_ended.wait()
-        assert (1, 2) == (await one(), await one())
-        with pytest.raises(RuntimeError):  # As its queries and Django's backends do.
-            await cache.aset("a", "secret")
+        await use_backend_without_the_cache("x")
+        prices.append(2)
+        await one.refresh()
 
     async def view():
-        await cache.aget("a")
         return [asyncio.create_task(work())]
 
     async def request():
@@ -470,29 +469,22 @@ def task_that_outlives_its_request_does_not_use_the_public_tenant(folder):
         has_ended.set()
         await task
 
+    cache.set_many(dict.fromkeys("abcde", "old"))
+    assert 1 == asyncio.run(one())
     asyncio.run(request())
-    assert None is cache.get("a")
+    assert {"c": "old"} == cache.get_many("abcde")
+    assert 2 == asyncio.run(one())
 
 
-def task_that_outlives_its_request_uses_keys_without_tenants(folder):
-    configure(folder, lambda key, *_: key.upper())
-    has_ended = asyncio.Event()
+def key_function_may_catch_the_error_of_a_query_on_the_loop(folder):
+    def find_site(key, *_):
+        with suppress(Exception), connection.cursor() as cursor:
+            key += cursor.execute("SELECT 'shop'").fetchone()[0]
+        return key
 
-    async def work():
-        await has_ended.wait()
-        await cache.aset("a", 1)
-
-    async def view():
-        await cache.aget("a")
-        return [asyncio.create_task(work())]
-
-    async def request():
-        [task] = await serve_behind_middleware("x", view)
-        has_ended.set()
-        await task
-
-    asyncio.run(request())
-    assert 1 == cache.get("a")
+    configure(folder, find_site)
+    asyncio.run(serve(use_async_methods, "x"))
+    assert "x" == cache.get("a")
 
 
 def lazy_query_set_is_stored_for_the_tenant_of_a_job(folder):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
@@ -59,14 +60,10 @@ def read_for_task(
         read: makes keys.
         read_sample: makes one fixed key, by which a loop without a tenant is recognized
             without starting a thread.
-        resolve: gets the ORM thread's result and the own, if either may be the right
-            one. Only a job's loop is trusted, and only if it alone has a tenant: a
+        resolve: gets the ORM thread's result or None, and the own, if either may be
+            right. Only a job's loop is trusted, and only if it alone has a tenant: a
             server's may have one that a warm-up or another request has left.
         call: calls a function in the ORM's thread.
-
-    Raises:
-        RuntimeError: when awaited, if the request has ended, and this site is known to
-            keep tenants in threads.
     """
     own = _try_reading(read)
     if own is None:
@@ -77,9 +74,7 @@ def read_for_task(
         try:
             theirs: Result | None = await call(_try_reading, read)
         except RuntimeError:  # That thread has ended, or waits for this task.
-            if has_request_thread() and _samples_without_tenant:
-                raise
-            return own
+            return resolve(None, own) if has_request_thread() else own
         if theirs == own:
             return own
         if theirs is not None and sample in _samples_without_tenant:
@@ -115,16 +110,15 @@ def _try_reading(read: Callable[[], Result]) -> Result | None:
 
 
 async def _read_in_new_thread(read: Callable[[], Result]) -> Result | None:
-    def read_and_close() -> Result | None:
-        try:
-            return _try_reading(read)
-        finally:
-            connections.close_all()
+    """Return what *read* gives on an event loop whose thread has no tenant."""
+
+    async def read_on_loop() -> Result | None:
+        return _try_reading(read)
 
     pool = ThreadPoolExecutor(1)
     try:  # Only asgiref passes on the values of its locals, such as the language.
         return await sync_to_async(
-            read_and_close, thread_sensitive=False, executor=pool
+            lambda: asyncio.run(read_on_loop()), thread_sensitive=False, executor=pool
         )()
     except RuntimeError:  # Python is exiting, or cannot start more threads.
         return None
