@@ -452,16 +452,17 @@ def delete_of_a_cancelled_request_keeps_its_tenant(folder):
 
 def task_that_outlives_its_request_does_not_use_the_public_tenant(folder):
     configure(folder, make_key)
-    prices, has_ended = [1], asyncio.Event()
-    one, _ = define_async_functions(lambda: prices[-1])
+    one, _ = define_async_functions(lambda: loads.append(1) or len(loads))
+    has_ended = asyncio.Event()
 
     async def work():
         await has_ended.wait()
-        await use_backend_without_the_cache("x")
-        prices.append(2)
-        await one.refresh()
+        assert (1, 2) == (await one(), await one())
+        with pytest.raises(RuntimeError):  # As its queries and Django's backends do.
+            await cache.aset("a", "secret")
 
     async def view():
+        await cache.aget("a")
         return [asyncio.create_task(work())]
 
     async def request():
@@ -469,21 +470,55 @@ def task_that_outlives_its_request_does_not_use_the_public_tenant(folder):
         has_ended.set()
         await task
 
-    cache.set_many(dict.fromkeys("abcde", "old"))
-    assert 1 == asyncio.run(one())
     asyncio.run(request())
-    assert {"c": "old"} == cache.get_many("abcde")
-    assert 2 == asyncio.run(one())
+    assert None is cache.get("a")
+
+
+def task_that_outlives_its_request_uses_keys_without_tenants(folder):
+    configure(folder, lambda key, *_: key.upper())
+    has_ended = asyncio.Event()
+
+    async def work():
+        await has_ended.wait()
+        await cache.aset("a", 1)
+
+    async def view():
+        await cache.aget("a")
+        return [asyncio.create_task(work())]
+
+    async def request():
+        [task] = await serve_behind_middleware("x", view)
+        has_ended.set()
+        await task
+
+    asyncio.run(request())
+    assert 1 == cache.get("a")
+
+
+def query_default_tenant():
+    with connection.cursor() as cursor:
+        return cursor.execute("SELECT 'shop'").fetchone()[0]
 
 
 def key_function_may_catch_the_error_of_a_query_on_the_loop(folder):
-    def find_site(key, *_):
-        with suppress(Exception), connection.cursor() as cursor:
-            key += cursor.execute("SELECT 'shop'").fetchone()[0]
+    def add_tenant(key, *_):
+        with suppress(Exception):
+            key += query_default_tenant()
         return key
 
-    configure(folder, find_site)
+    configure(folder, add_tenant)
     asyncio.run(serve(use_async_methods, "x"))
+    assert "x" == cache.get("a")
+
+
+def job_keeps_its_tenant_if_the_key_function_queries_for_a_default(folder):
+    tenant = threading.local()
+    configure(
+        folder,
+        lambda key, *_: key + (vars(tenant).get("name") or query_default_tenant()),
+    )
+    tenant.name = "x"
+    asyncio.run(use_async_methods("x"))
     assert "x" == cache.get("a")
 
 

@@ -19,9 +19,8 @@ _SESSION_PREFIX: Final = "django.contrib.sessions.cache"
 
 _REMEDY: Final = (
     "KEY_FUNCTION finds a tenant in the event loop's thread that the ORM's thread does "
-    "not have, or the task has outlived its request's thread. Keep the tenant in a "
-    "context variable, or set that of a request in sync code and reset it after each "
-    "job and warm-up. Start a lasting task with context=contextvars.Context()."
+    "not have. Keep the tenant in a context variable, or reset it after each job and "
+    "warm-up, and set that of a request in sync code."
 )
 
 _log: Final = Logger("meshcache.integrations")

@@ -40,6 +40,9 @@ _BUSY_THREAD: Final = Unreadable(
     "TimeoutError: KEY_FUNCTION needs the request's thread, which runs a slow query, "
     "or waits for this call without async_to_sync"
 )
+_ENDED_THREAD: Final = Unreadable(
+    "RuntimeError: KEY_FUNCTION needs the thread of a request that has ended"
+)
 
 _log: Final = Logger("meshcache.integrations")
 _import = cache(import_string)
@@ -79,6 +82,8 @@ async def _read_for_task(read: Callable[[], object]) -> object:
         return await read_for_task(read, read, lambda *both: repr(both), call)
     except TimeoutError:
         return _BUSY_THREAD
+    except RuntimeError:
+        return _ENDED_THREAD
 
 
 async def _call_unless_busy(function: Callable[..., object], *args: object) -> object:

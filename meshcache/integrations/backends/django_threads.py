@@ -60,10 +60,14 @@ def read_for_task(
         read: makes keys.
         read_sample: makes one fixed key, by which a loop without a tenant is recognized
             without starting a thread.
-        resolve: gets the ORM thread's result or None, and the own, if either may be
-            right. Only a job's loop is trusted, and only if it alone has a tenant: a
+        resolve: gets the ORM thread's result and the own, if either may be the right
+            one. Only a job's loop is trusted, and only if it alone has a tenant: a
             server's may have one that a warm-up or another request has left.
         call: calls a function in the ORM's thread.
+
+    Raises:
+        RuntimeError: when awaited, if the request has ended, and this site is known to
+            keep tenants in threads.
     """
     own = _try_reading(read)
     if own is None:
@@ -74,13 +78,15 @@ def read_for_task(
         try:
             theirs: Result | None = await call(_try_reading, read)
         except RuntimeError:  # That thread has ended, or waits for this task.
-            return resolve(None, own) if has_request_thread() else own
+            if has_request_thread() and _samples_without_tenant:
+                raise
+            return own
         if theirs == own:
             return own
         if theirs is not None and sample in _samples_without_tenant:
             return theirs
-        unset = await _read_in_new_thread(read)
-        if theirs is not None and own == unset:
+        unset, unset_on_loop = await _read_in_new_thread(read)
+        if theirs is not None and own == unset_on_loop:
             with suppress(RuntimeError):  # The request may have ended meanwhile.
                 if sample not in {None, await call(_try_reading, read_sample)}:
                     _remember_sample(sample)
@@ -109,19 +115,29 @@ def _try_reading(read: Callable[[], Result]) -> Result | None:
     return None if type(value) is Unreadable else value
 
 
-async def _read_in_new_thread(read: Callable[[], Result]) -> Result | None:
-    """Return what *read* gives on an event loop whose thread has no tenant."""
+async def _read_in_new_thread(read: Callable[[], object]) -> tuple[object, object]:
+    """Return what *read* gives without a tenant, in sync code and on an event loop."""
 
-    async def read_on_loop() -> Result | None:
+    async def read_on_loop() -> object:
         return _try_reading(read)
+
+    def read_and_close() -> tuple[object, object]:
+        try:
+            value = _try_reading(read)
+            used = connections.all(initialized_only=True)
+            has_queried = any(each.connection is not None for each in used)
+        finally:
+            connections.close_all()
+        # On a loop the query raises, which *read* may catch.
+        return value, asyncio.run(read_on_loop()) if has_queried else value
 
     pool = ThreadPoolExecutor(1)
     try:  # Only asgiref passes on the values of its locals, such as the language.
         return await sync_to_async(
-            lambda: asyncio.run(read_on_loop()), thread_sensitive=False, executor=pool
+            read_and_close, thread_sensitive=False, executor=pool
         )()
     except RuntimeError:  # Python is exiting, or cannot start more threads.
-        return None
+        return None, None
     finally:
         pool.shutdown(wait=False)
 
