@@ -189,13 +189,11 @@ def watch_backups():
     backups = import_module("meshcache.operations.remote.backups")
     record = backups._record_witness
 
-    def record_witness(runtime, owner, reply, sent_at):
+    def record_witness(runtime, reply, sent_at):
         table = SimpleNamespace(witnessed_until_ms=0, unconfirmed_loss=0)
-        store = SimpleNamespace(backups=table, shared=runtime.store.shared)
-        record(SimpleNamespace(store=store), owner, reply, sent_at)
-        if owner == store.shared.host:
-            witnessed.append(bool(table.witnessed_until_ms))
-        record(runtime, owner, reply, sent_at)
+        record(SimpleNamespace(store=SimpleNamespace(backups=table)), reply, sent_at)
+        witnessed.append(bool(table.witnessed_until_ms))
+        record(runtime, reply, sent_at)
 
     backups._record_witness = record_witness
 
