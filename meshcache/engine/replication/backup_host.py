@@ -350,6 +350,11 @@ class BackupHost:
         """Send writers to a skipped host again, while the log brings what it lacks."""
         self.row.lag = Lag.REPAIRING
 
+    @property
+    def may_finish_repair(self) -> bool:
+        """Whether it lacks only the log, and has dropped the backups that get none."""
+        return self.row.lag == Lag.REPAIRING and self.agreed
+
     def finish_repair(self) -> None:
         """Record that the host has the writes that it had missed."""
         self.row.lag = Lag.NONE

@@ -198,12 +198,15 @@ class BackupPlan:
         return listed | {store for store in known if host_id_of(store) in holders}
 
     def _may_live(self, row: HostRow) -> bool:
-        """Return whether a host was just declared dead, while this one heard nobody.
+        """Return whether a host was just declared dead, and this one may be at fault.
 
-        It may still have its backups, which the log can repair without emptying them.
+        That is so if it has heard nobody, or no witness has confirmed the loss. The
+        host may still have its backups, which the log can repair without emptying them.
         """
         age = (self._context.wall_ns - time_of(row.dead_version)) / 1e9
-        return age < DOUBT_SECONDS and not row.rejoin & Rejoin.AT_FAULT
+        is_unconfirmed = bool(self._store.backups.unconfirmed_loss)
+        is_in_doubt = is_unconfirmed or not row.rejoin & Rejoin.AT_FAULT
+        return age < DOUBT_SECONDS and is_in_doubt
 
     def _update_hosts(self, running: set[int]) -> None:
         """Keep a record of each host, with the backups that it has from before."""

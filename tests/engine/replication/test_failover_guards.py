@@ -313,6 +313,9 @@ def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
     assert is_kept(1, 0)
     assert not is_kept(60, 0)
     assert not is_kept(1, Rejoin.AT_FAULT)
+    mesh.places["host-0"].store.backups.unconfirmed_loss = row.store
+    assert is_kept(1, Rejoin.AT_FAULT)
+    assert not is_kept(60, Rejoin.AT_FAULT)
 
 
 def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):

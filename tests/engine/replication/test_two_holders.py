@@ -148,6 +148,28 @@ def test_a_backup_that_has_missed_a_delete_is_not_promoted(mesh):
     assert read_stat(mesh, "host-2", "backups_discarded") > 0
 
 
+@pytest.mark.parametrize("seconds", [0.03, 0.1, 0.4])
+def test_a_backup_from_before_a_long_pause_is_not_promoted(mesh, seconds):
+    key, *_ = find_keys(mesh, "host-0", "host-1")
+    owner, paused = (mesh.places[host].store.shared for host in HOSTS[:2])
+    mesh.simulator.pause(mesh.node_on("host-1"), 9)
+    mesh.simulator.advance_until(
+        lambda: paused.host not in owner.list_hosts(), within=9
+    )
+    mesh.simulator.advance(0.5)
+    assert call(mesh, "host-2", "adelete", key)
+    mesh.simulator.advance_until(
+        lambda: paused.host in owner.list_hosts(), within=15, every=0.005
+    )
+    mesh.simulator.advance(seconds)
+
+    mesh.stop_host("host-0", silent=True)
+    mesh.simulator.advance(7)
+    settle(mesh)
+
+    assert [None, None] == [call(mesh, host, "aget", key) for host in HOSTS[1:]]
+
+
 def refuse_changes(monkeypatch, status):
     """Let backup hosts answer every request, but store no change."""
 
