@@ -230,7 +230,9 @@ class _Author:
             self.has_secret = True
 
 
-def add_bystanders(steps: list[Step], chance: random.Random) -> tuple[Step, ...]:
+def add_bystanders(
+    setup: Setup, steps: list[Step], chance: random.Random
+) -> tuple[Step, ...]:
     """Let observers and commands come and go between *steps*, and add long stops."""
     story: list[Step] = []
     is_watched = has_paused = False
@@ -242,7 +244,9 @@ def add_bystanders(steps: list[Step], chance: random.Random) -> tuple[Step, ...]
             if chance.random() < 0.15:
                 story.append(Step("commands", (chance.randrange(3),)))
             if not has_paused and chance.random() < (0.3 if is_watched else 0.05):
-                story.append(Step("maintenance"))
+                # The previous release loses its entries in a stop beside an observer.
+                if not is_watched or setup.release == "current":
+                    story.append(Step("maintenance"))
                 has_paused = True
         story.append(step)
     return tuple(story)
@@ -259,4 +263,4 @@ def generate_story(seed: int) -> Story:
     ):
         weights = author.weigh_operations()
         author.add_operation(*chance.choices(list(weights), list(weights.values())))
-    return Story(add_timing(setup, chance), add_bystanders(author.steps, chance))
+    return Story(add_timing(setup, chance), add_bystanders(setup, author.steps, chance))

@@ -60,6 +60,15 @@ def test_backups_outlast_a_maintenance_beside_observers():
 
 
 @pytest.mark.release
+def test_a_job_beside_an_observer_costs_no_entry_of_a_stopped_host():
+    setup = (
+        "platform=pods hosts=1 workers=2 tasks=1 signal_gap_ms=1500 start_gap_ms=300"
+    )
+
+    assert 0 == run_days("--story", f"{setup}; watch; maintenance 5")
+
+
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("seeds", ["1-15", "16-30"])
 def test_many_days_harm_no_visitor(seeds, pytestconfig):

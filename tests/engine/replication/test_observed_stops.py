@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT
+from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
-from tests.engine.calls import bind
+from tests.engine.calls import bind, call
 from tests.engine.replication.test_default_backups import VALUES, add, start
 
 pytestmark = pytest.mark.slow
@@ -39,6 +40,64 @@ def test_the_first_worker_back_waits_for_the_host_that_has_the_entries(world, ga
     mesh.simulator.advance(5.0)
 
     assert found == VALUES
+
+
+@pytest.mark.parametrize("gap", [0.0, 1.5])
+@pytest.mark.parametrize("delay", [1.0, BOOTSTRAP_TIMEOUT - 3])
+def test_a_job_meanwhile_costs_no_entry_and_its_deletes_arrive(world, gap, delay):
+    mesh, found = stop_workers(world, gap), {}
+    deleted = [*VALUES][::2]
+    mesh.lazy_hosts.add("host-0")
+    job = add(mesh, "host-0", 0)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 1)
+    with pytest.raises(PeerUnavailable):
+        mesh.do(job.index, bind(mesh, "adelete_many", deleted))
+    mesh.stop_worker(job)
+    mesh.simulator.advance(10.0)
+    mesh.lazy_hosts.clear()
+
+    async def read(seat):
+        found.update(await bind(mesh, "aget_many", VALUES)(seat))
+
+    mesh.begin(add(mesh, "host-0", 0).index, read)
+    mesh.simulator.advance(delay)
+    add(mesh, "host-1", 0)
+    mesh.simulator.advance(5.0)
+
+    assert found == call(mesh, "host-1", "aget_many", VALUES)
+    assert found == {key: VALUES[key] for key in VALUES if key not in deleted}
+
+
+def test_an_observer_that_has_yet_to_meet_the_holder_opens_nothing(world):
+    mesh = stop_workers(world, 1.5)
+    (observer,) = mesh.simulator.running()
+    shared = mesh.places["host-0"].store.shared
+    worker = add(mesh, "host-0", 0)
+    mesh.simulator.advance(1.0)
+    holder = add(mesh, "host-1", 0)
+    mesh.simulator.partition([observer.index], [worker.index, holder.index])
+    # The worker is slow to claim what its host lacks.
+    worker.machine.replication.arrivals._is_claiming = True
+    mesh.simulator.advance_until(lambda: shared.host_count == 2, within=5)
+
+    observer.machine.replication.arrivals.reconcile()
+    mesh.simulator.advance(0.2)
+
+    assert 0 == mesh.held("host-0")
+
+
+def test_a_lasting_job_uses_the_cache_once_the_application_serves(world):
+    mesh = stop_workers(world, 1.5)
+    mesh.lazy_hosts.add("host-0")
+    job = add(mesh, "host-0", 0)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 1)
+    mesh.lazy_hosts.clear()
+
+    add(mesh, "host-0", 0)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 2)
+
+    assert mesh.do(job.index, bind(mesh, "aadd", "new", 1))
+    assert not job.machine.standby.is_held
 
 
 def test_it_serves_alone_if_that_host_stays_away(world):
