@@ -87,7 +87,7 @@ def ask_about_backups(agent):
     "is_real", [False, pytest.param(True, marks=pytest.mark.release)]
 )
 def test_a_death_becomes_old_news_but_the_lack_of_backups_does_not(  # noqa: PLR0917
-    agents, make_node, serve, open_pages, monkeypatch, is_real
+    agents, make_node, serve, open_pages, monkeypatch, until, is_real
 ):
     (survivor,) = agents.start(1)
     observer = make_node(cluster=agents.cluster, observer=True, host_lane=False)
@@ -113,7 +113,9 @@ def test_a_death_becomes_old_news_but_the_lack_of_backups_does_not(  # noqa: PLR
             assert f"2 members on 1 host; {NO_BACKUPS}" == page.inner_text("#news")
             assert "warn" == page.get_attribute("#news", "class")
             assert "2 min ago" in page.inner_text("#members .gone")
-        assert ([NO_BACKUPS], [NO_BACKUPS], 16384) == ask_about_backups(survivor)
+        # A command leaves out a member whose report is late.
+        expected = [NO_BACKUPS], [NO_BACKUPS], 16384
+        until(lambda: expected == ask_about_backups(survivor), 30)
 
         survivor.kill()
         expect_status(pages, "No host is running; 2 members on", "bad")

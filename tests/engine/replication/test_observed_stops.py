@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT
+from meshcache.engine.recovery import holders
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
+from meshcache.model import ProcessKind
 from tests.engine.calls import bind, call
 from tests.engine.replication.test_default_backups import VALUES, add, start
 
@@ -98,6 +100,23 @@ def test_a_lasting_job_uses_the_cache_once_the_application_serves(world):
 
     assert mesh.do(job.index, bind(mesh, "aadd", "new", 1))
     assert not job.machine.standby.is_held
+
+
+@pytest.mark.parametrize("calls_start", [False, True])
+def test_a_script_that_is_the_new_application_stops_waiting(
+    world, monkeypatch, calls_start
+):
+    monkeypatch.setattr(holders, "MAX_JOB_WAIT", 2 * BOOTSTRAP_TIMEOUT)
+    mesh = stop_workers(world, 1.5)
+    mesh.lazy_hosts.add("host-0")
+    script = add(mesh, "host-0", 0)
+    if calls_start:
+        script.machine.standby.kind = ProcessKind.SERVING
+
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 2)
+    assert mesh.held("host-0") == (PARTITIONS if calls_start else 0)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT)
+    assert mesh.held("host-0") == PARTITIONS
 
 
 def test_it_serves_alone_if_that_host_stays_away(world):
