@@ -44,6 +44,34 @@ def test_the_first_worker_back_waits_for_the_host_that_has_the_entries(world, ga
     assert found == VALUES
 
 
+@pytest.mark.parametrize("order", ["120", "102", "012"])
+@pytest.mark.parametrize("gap", [0.0, 1.5])
+@pytest.mark.release_unless(order=["120"])
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_an_observer_does_not_end_the_wait_for_a_third_host(
+    world, replicas, gap, order
+):
+    mesh, found = start(world, *[replicas] * 3), {}
+    workers = list(mesh.simulator.running())
+    add(mesh, "host-0", observer=True)
+    mesh.simulator.advance(2.0)
+    for worker in workers:
+        mesh.stop_worker(worker)
+        mesh.simulator.advance(gap)
+    mesh.simulator.advance(20.0)
+    mesh.stop_host("host-1")
+    mesh.stop_host("host-2")
+
+    async def read(seat):
+        found[seat.host] = await bind(mesh, "aget_many", VALUES)(seat)
+
+    for number in order:
+        mesh.begin(add(mesh, f"host-{number}", replicas).index, read)
+        mesh.simulator.advance(4.0)
+
+    assert [VALUES] * 3 == [*found.values()]
+
+
 @pytest.mark.parametrize("gap", [0.0, 1.5])
 @pytest.mark.parametrize("delay", [1.0, BOOTSTRAP_TIMEOUT - 3])
 def test_a_job_meanwhile_costs_no_entry_and_its_deletes_arrive(world, gap, delay):
