@@ -147,6 +147,17 @@ def test_a_script_that_is_the_new_application_stops_waiting(
     assert mesh.held("host-0") == PARTITIONS
 
 
+def test_a_worker_does_not_wait_once_new_hosts_have_replaced_the_holder(world):
+    mesh = stop_workers(world, 1.5)
+    add(mesh, "host-2", 0)
+    mesh.simulator.advance(BOOTSTRAP_TIMEOUT + 5)
+
+    add(mesh, "host-0", 0)
+    mesh.simulator.advance(3.0)
+
+    assert mesh.held("host-0")
+
+
 def test_it_serves_alone_if_that_host_stays_away(world):
     mesh = stop_workers(world, 1.5)
 
