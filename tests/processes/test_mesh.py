@@ -263,16 +263,16 @@ def test_a_process_with_a_node_never_hangs_at_exit(tmp_path, ending):
             threading.Event().wait()
 
         meshcache.Cache("x").set("a", 1)
+        print("ending", flush=True)
         {ending}
     """
-    began = time.monotonic()
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    subprocess.run(
+    done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(script)],
-        timeout=20,
+        timeout=10,
         check=False,
         env=environ,
-        stderr=subprocess.DEVNULL,
+        capture_output=True,
     )
 
-    assert time.monotonic() - began < 10
+    assert b"ending\n" == done.stdout
