@@ -136,6 +136,9 @@ class Hosts:
             # The workers have stopped, or are out of reach in another container.
             self.current.emit()
             return
+        is_bystander = context.config.observer or self._standby.is_held
+        if is_bystander and self._store.shared.host in hosts.keys() - known.keys():
+            return  # The new owner lists this host, and those that it has waited for.
         gone = {store for store in self._seen if store not in hosts}
         gone -= (unsure := self._list_unsure(gone & known.keys()))
         gone.update(filter(self._is_overdue, known.keys() - hosts.keys()))

@@ -116,6 +116,21 @@ def test_an_observer_that_has_yet_to_meet_the_holder_opens_nothing(world):
     assert 0 == mesh.held("host-0")
 
 
+def test_an_observer_that_knows_only_its_own_host_s_worker_lists_nobody(world):
+    mesh = stop_workers(world, 1.5)
+    (observer,) = mesh.simulator.running()
+    worker = add(mesh, "host-0", 0)
+    mesh.simulator.advance(1.0)
+    worker.machine.cluster.hosts._changing = True  # It is slow to write the list.
+
+    worker.machine.standby.is_held = False
+    worker.machine.standby.end()
+    mesh.simulator.advance(3.0)
+
+    assert observer.machine.cluster.hosts.weights()
+    assert 0 == mesh.held("host-0")
+
+
 def test_a_lasting_job_uses_the_cache_once_the_application_serves(world):
     mesh = stop_workers(world, 1.5)
     mesh.lazy_hosts.add("host-0")
