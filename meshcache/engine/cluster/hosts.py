@@ -136,9 +136,8 @@ class Hosts:
             # The workers have stopped, or are out of reach in another container.
             self.current.emit()
             return
-        is_bystander = context.config.observer or self._standby.is_held
-        if is_bystander and self._store.shared.host in hosts.keys() - known.keys():
-            return  # The new owner lists this host, and those that it has waited for.
+        if self._must_leave_list(hosts, known):
+            return
         gone = {store for store in self._seen if store not in hosts}
         gone -= (unsure := self._list_unsure(gone & known.keys()))
         gone.update(filter(self._is_overdue, known.keys() - hosts.keys()))
@@ -184,15 +183,30 @@ class Hosts:
         self.current.emit()
         self._context.out.append(TableChanged(self._router.table))
 
+    def _must_leave_list(self, hosts: Collection[int], known: Collection[int]) -> bool:
+        """Return whether an observer or a waiting node must not change the list yet.
+
+        It could leave this host as the only one, which opens all partitions empty.
+        """
+        if not (self._context.config.observer or self._standby.is_held):
+            return False
+        own = self._store.shared.host
+        if own in hosts:  # A new owner lists it, and those that it has waited for.
+            return own not in known
+        # Its owners may have left before this node could meet them.
+        return own in known and own not in self._seen and not self._is_overdue(own)
+
     def _is_overdue(self, store: int) -> bool:
         """Return whether to give up meeting an owner on a host that a sibling listed.
 
-        If this node knows only nodes without weight there, they wait to hand over.
+        If this node knows only nodes without weight there, they wait to hand over. The
+        owners of other hosts would have named any that are left on this one.
         """
         context, cursor = self._context, self._outbox.cursors.read().get(store)
         since = max(context.started_at, cursor.met_at) if cursor else context.started_at
         is_draining = self._peers.list_on_host(host_id_of(store))
-        limit = MEETING_SECONDS if is_draining else UNSEEN_HOST_TIMEOUT
+        is_vacant = store == self._store.shared.host and bool(self.weights())
+        limit = MEETING_SECONDS if is_draining or is_vacant else UNSEEN_HOST_TIMEOUT
         return context.count_waited(since) > limit
 
     def _list_unsure(self, gone: set[int]) -> set[int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.config.timers import BOOTSTRAP_TIMEOUT
+from meshcache.engine.cluster.router import MEETING_SECONDS
 from meshcache.engine.recovery import holders
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
@@ -116,10 +117,10 @@ def test_an_observer_that_has_yet_to_meet_the_holder_opens_nothing(world):
     assert 0 == mesh.held("host-0")
 
 
-def test_an_observer_that_knows_only_its_own_host_s_worker_lists_nobody(world):
+def test_nodes_that_know_only_their_own_host_s_new_owner_list_nobody(world):
     mesh = stop_workers(world, 1.5)
     (observer,) = mesh.simulator.running()
-    worker = add(mesh, "host-0", 0)
+    worker, waiting = add(mesh, "host-0", 0), add(mesh, "host-0", 0)
     mesh.simulator.advance(1.0)
     worker.machine.cluster.hosts._changing = True  # It is slow to write the list.
 
@@ -127,8 +128,44 @@ def test_an_observer_that_knows_only_its_own_host_s_worker_lists_nobody(world):
     worker.machine.standby.end()
     mesh.simulator.advance(3.0)
 
-    assert observer.machine.cluster.hosts.weights()
+    assert all(seat.machine.cluster.hosts.weights() for seat in (observer, waiting))
     assert 0 == mesh.held("host-0")
+
+
+def stop_beside_new_observer(world):
+    """Stop host-0's worker before a slow observer there has met it."""
+    mesh = start(world, 0, 0)
+    worker, other = mesh.simulator.running()
+    observer = add(mesh, "host-0", 0, observer=True)
+    mesh.simulator.slow(observer.index, 0.02)
+    mesh.stop_worker(worker)
+    return mesh, other
+
+
+def test_an_observer_that_has_never_met_the_last_worker_hands_over_soon(world):
+    mesh, _ = stop_beside_new_observer(world)
+
+    mesh.simulator.advance(MEETING_SECONDS + 2)
+
+    assert mesh.held("host-1") == PARTITIONS
+
+
+def test_it_opens_nothing_if_the_other_host_stops_meanwhile(world):
+    (mesh, other), found = stop_beside_new_observer(world), {}
+    mesh.simulator.advance(1.5)
+    mesh.stop_worker(other)
+    mesh.simulator.advance(20.0)
+    mesh.stop_host("host-1")
+
+    async def read(seat):
+        found.update(await bind(mesh, "aget_many", VALUES)(seat))
+
+    mesh.begin(add(mesh, "host-0", 0).index, read)
+    mesh.simulator.advance(3.0)
+    add(mesh, "host-1", 0)
+    mesh.simulator.advance(5.0)
+
+    assert found == VALUES
 
 
 def test_a_lasting_job_uses_the_cache_once_the_application_serves(world):
