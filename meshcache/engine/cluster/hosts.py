@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final, final
 
-from meshcache.clock import version_at
+from meshcache.clock import NEVER, version_at
 from meshcache.engine.cluster.joining import Joining
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import MEETING_SECONDS, Router
@@ -82,6 +82,7 @@ class Hosts:
         self._standby = standby
         self._seen: set[int] = set()
         self._dropped: dict[int, float] = {}
+        self._own_listed_at = NEVER
         self._changing = False
         context.run(self._poll_discovery())
 
@@ -132,6 +133,8 @@ class Hosts:
         if busy or not self._joining.is_finished() or self._standby.update():
             return
         hosts, known = self.weights(), self._ownership.hosts()
+        listed_at = min(self._own_listed_at, context.now)
+        self._own_listed_at = listed_at if self._store.shared.host in known else NEVER
         if context.config.observer and not hosts and self._store.shared.is_only_host:
             # The workers have stopped, or are out of reach in another container.
             self.current.emit()
@@ -205,7 +208,9 @@ class Hosts:
         context, cursor = self._context, self._outbox.cursors.read().get(store)
         since = max(context.started_at, cursor.met_at) if cursor else context.started_at
         is_draining = self._peers.list_on_host(host_id_of(store))
-        is_vacant = store == self._store.shared.host and bool(self.weights())
+        is_vacant = False
+        if store == self._store.shared.host:  # It has no cursor.
+            since, is_vacant = self._own_listed_at, bool(self.weights())
         limit = MEETING_SECONDS if is_draining or is_vacant else UNSEEN_HOST_TIMEOUT
         return context.count_waited(since) > limit
 

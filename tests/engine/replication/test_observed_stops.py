@@ -168,6 +168,22 @@ def test_it_opens_nothing_if_the_other_host_stops_meanwhile(world):
     assert found == VALUES
 
 
+@pytest.mark.parametrize("age", [4.0, 12.0])
+def test_an_observer_that_hears_late_of_a_new_worker_keeps_its_host_listed(world, age):
+    mesh, listed = start(world, 0, 0), []
+    observer = add(mesh, "host-2", 0, observer=True)
+    mesh.simulator.advance(age)
+    mesh.simulator.block(observer.index, 1.2)
+    add(mesh, "host-2", 0)
+    shared = mesh.places["host-2"].store.shared
+
+    for _ in range(80):
+        mesh.simulator.advance(0.05)
+        listed.append(shared.host in shared.list_hosts())
+
+    assert all(listed[listed.index(True) :])
+
+
 def test_a_lasting_job_uses_the_cache_once_the_application_serves(world):
     mesh = stop_workers(world, 1.5)
     mesh.lazy_hosts.add("host-0")
