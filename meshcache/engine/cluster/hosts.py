@@ -139,7 +139,7 @@ class Hosts:
             # The workers have stopped, or are out of reach in another container.
             self.current.emit()
             return
-        if self._must_leave_list(hosts, known):
+        if self._must_defer_change(hosts, known):
             return
         gone = {store for store in self._seen if store not in hosts}
         gone -= (unsure := self._list_unsure(gone & known.keys()))
@@ -186,7 +186,9 @@ class Hosts:
         self.current.emit()
         self._context.out.append(TableChanged(self._router.table))
 
-    def _must_leave_list(self, hosts: Collection[int], known: Collection[int]) -> bool:
+    def _must_defer_change(
+        self, hosts: Collection[int], known: Collection[int]
+    ) -> bool:
         """Return whether an observer or a waiting node must not change the list yet.
 
         It could leave this host as the only one, which opens all partitions empty.
