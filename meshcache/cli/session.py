@@ -30,6 +30,9 @@ _MAX_NAMED_CLUSTERS: Final = 10
 _STABLE_SECONDS: Final = 0.25
 """How long the partition table must be unchanged: members are learned one by one."""
 
+_REJECTED_SECONDS: Final = 1.0
+"""The same beside a seed that rejects the key. Other seeds can answer meanwhile."""
+
 _LOCAL_TIMEOUT: Final = 1.0
 """Seconds to look for a node on this host before opening its lingering store."""
 
@@ -67,12 +70,22 @@ def wait_for_cluster(node: Node, timeout: float) -> bool:
     table, since = node.table(), monotonic()
     deadline = since + timeout
     while monotonic() < deadline:
-        if node.ready and table.members and monotonic() - since >= _STABLE_SECONDS:
+        stable_for = monotonic() - since
+        if node.ready and table.members and stable_for >= _STABLE_SECONDS:
+            break
+        if stable_for >= _REJECTED_SECONDS and _is_host_excluded(node):
             break
         sleep(_POLL_INTERVAL)
         if node.table() is not table:
             table, since = node.table(), monotonic()
     return bool(table.members)
+
+
+def _is_host_excluded(node: Node) -> bool:
+    """Return whether this host is alone and its key rejected, so it stays unready."""
+    hosts = {member.host_id for member in node.table().members}
+    runtime = node._require_runtime()  # noqa: SLF001 - not a stable name
+    return hosts == {node.me.host_id} and runtime.count_rejecting() > 0
 
 
 def describe_other_clusters(config: Config) -> str:

@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 
 from meshcache import Cache, Node, PeerUnavailable
+from meshcache.cli.session import wait_for_cluster
 from meshcache.engine.cluster import joining
 from tests.lifecycle.test_joining import wait_until
 
@@ -65,6 +66,18 @@ def test_a_host_that_its_seed_rejects_is_outside_until_that_seed_has_gone(make_h
     stranger.stop()
     wait_until(lambda: host.ready)
     assert Cache("prices", node=host).add("coffee", 1)
+
+
+def test_a_command_does_not_wait_for_an_excluded_host_to_be_ready(make_host):
+    stranger = make_host(secret=uuid4().hex).start()
+    host = make_host("web", seeds=stranger.me.address).start()
+    command = make_host("web", seeds=stranger.me.address, observer=True).start()
+
+    # The test's own timeout ends a wait that goes on.
+    assert wait_for_cluster(command, timeout=3600)
+
+    assert [host.me.node_id] == [member.node_id for member in command.table().members]
+    assert not command.ready
 
 
 def test_a_first_host_beside_a_stranger_serves_once_a_second_one_joins(make_host):
