@@ -85,7 +85,18 @@ def _is_host_excluded(node: Node) -> bool:
     """Return whether this host is alone and its key rejected, so it stays unready."""
     hosts = {member.host_id for member in node.table().members}
     runtime = node._require_runtime()  # noqa: SLF001 - not a stable name
-    return hosts == {node.me.host_id} and runtime.count_rejecting() > 0
+    is_alone = hosts == {node.me.host_id} and not node.ready
+    return is_alone and runtime.count_rejecting() > 0
+
+
+def _require_cluster(node: Node) -> Node:
+    """Return the node, unless its host is excluded and so has no entries to offer."""
+    if _is_host_excluded(node):
+        raise click.ClickException(
+            "this host is outside its cluster, because a seed has another secret or "
+            "cluster name; run `meshcache doctor`"
+        )
+    return node
 
 
 def describe_other_clusters(config: Config) -> str:
@@ -147,11 +158,11 @@ def open_data(
     store = None if seeds else find_lingering(store_path(config))
     if store is None:
         with open_observer(cluster, seeds, timeout) as node:
-            yield node
+            yield _require_cluster(node)
         return
     with create_node(settings, observer=True) as node:
         if wait_for_cluster(node, timeout if config.seeds else _LOCAL_TIMEOUT):
-            yield node
+            yield _require_cluster(node)
             return
     click.echo(
         "No running node was found; using this host's lingering store.", err=True

@@ -9,10 +9,12 @@ from threading import Thread
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner
 
 from meshcache import Cache, Node, PeerUnavailable
-from meshcache.cli.session import wait_for_cluster
+from meshcache.cli import main
 from meshcache.engine.cluster import joining
+from meshcache.lifecycle import member
 from tests.lifecycle.test_joining import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -68,16 +70,22 @@ def test_a_host_that_its_seed_rejects_is_outside_until_that_seed_has_gone(make_h
     assert Cache("prices", node=host).add("coffee", 1)
 
 
-def test_a_command_does_not_wait_for_an_excluded_host_to_be_ready(make_host):
+def test_commands_do_not_wait_for_an_excluded_host(make_host, monkeypatch):
     stranger = make_host(secret=uuid4().hex).start()
     host = make_host("web", seeds=stranger.me.address).start()
-    command = make_host("web", seeds=stranger.me.address, observer=True).start()
-
+    for name in ("cluster", "secret", "runtime_dir", "bind"):
+        monkeypatch.setenv(f"MESHCACHE_{name.upper()}", str(getattr(host.config, name)))
+    monkeypatch.setenv("MESHCACHE_SEEDS", stranger.me.address)
     # The test's own timeout ends a wait that goes on.
-    assert wait_for_cluster(command, timeout=3600)
+    monkeypatch.setattr(member, "DEADLINE_GRACE", 3600)
 
-    assert [host.me.node_id] == [member.node_id for member in command.table().members]
-    assert not command.ready
+    status = CliRunner().invoke(main, ["status", "--timeout", "3600"])
+    delete = CliRunner().invoke(main, ["delete", "prices", "tea"])
+
+    assert status.exit_code == 0
+    assert host.me.address in status.output
+    assert delete.exit_code == 1
+    assert "outside its cluster, because a seed has another secret" in delete.output
 
 
 def test_a_first_host_beside_a_stranger_serves_once_a_second_one_joins(make_host):
