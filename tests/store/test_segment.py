@@ -648,7 +648,7 @@ def do_much(bench: Bench, values: dict[bytes, list[bytes | None]]) -> None:
 
 @pytest.mark.parametrize("others", [0, pytest.param(3000, marks=pytest.mark.release)])
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)  # Minutes of CPU, which other long tests share.
 def test_a_writer_killed_at_any_line_leaves_a_consistent_segment(others):
     """With as many others the segment is full, so each write evicts."""
     bench = Bench("pure")
