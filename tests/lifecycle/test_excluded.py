@@ -58,6 +58,13 @@ def check_excluded(node, cause):
     assert time.monotonic() < began + 10
 
 
+def export_settings(monkeypatch, host, seed):
+    """Give commands the environment of a host."""
+    for name in ("cluster", "secret", "runtime_dir", "bind"):
+        monkeypatch.setenv(f"MESHCACHE_{name.upper()}", str(getattr(host.config, name)))
+    monkeypatch.setenv("MESHCACHE_SEEDS", seed)
+
+
 def test_a_host_that_its_seed_rejects_is_outside_until_that_seed_has_gone(make_host):
     stranger = make_host(secret=uuid4().hex).start()
     host = make_host(seeds=stranger.me.address).start()
@@ -73,9 +80,7 @@ def test_a_host_that_its_seed_rejects_is_outside_until_that_seed_has_gone(make_h
 def test_commands_do_not_wait_for_an_excluded_host(make_host, monkeypatch):
     stranger = make_host(secret=uuid4().hex).start()
     host = make_host("web", seeds=stranger.me.address).start()
-    for name in ("cluster", "secret", "runtime_dir", "bind"):
-        monkeypatch.setenv(f"MESHCACHE_{name.upper()}", str(getattr(host.config, name)))
-    monkeypatch.setenv("MESHCACHE_SEEDS", stranger.me.address)
+    export_settings(monkeypatch, host, stranger.me.address)
     # The test's own timeout ends a wait that goes on.
     monkeypatch.setattr(member, "DEADLINE_GRACE", 3600)
 
@@ -86,6 +91,25 @@ def test_commands_do_not_wait_for_an_excluded_host(make_host, monkeypatch):
     assert host.me.address in status.output
     assert delete.exit_code == 1
     assert "outside its cluster, because a seed has another secret" in delete.output
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarting"])
+def test_commands_use_a_lone_host_whose_seed_has_gone_to_a_stranger(
+    make_host, free_port, monkeypatch, restarts
+):
+    seed = f"127.0.0.1:{free_port()}"
+    host = make_host("lone", seeds=seed, linger=60).wait_ready()
+    Cache("prices", node=host).set_many({"tea": 1, "coffee": 2})
+    make_host(secret=uuid4().hex, bind=seed).start()
+    export_settings(monkeypatch, host, seed)
+    if restarts:
+        host.stop()
+        host.start()
+
+    delete = CliRunner().invoke(main, ["delete", "prices", "tea"])
+
+    assert delete.exit_code == 0, delete.output
+    assert Cache("prices", node=host).get_many(["tea", "coffee"]) == {"coffee": 2}
 
 
 def test_a_first_host_beside_a_stranger_serves_once_a_second_one_joins(make_host):
