@@ -14,6 +14,7 @@ from meshcache.codec.families import ADDED_TAGS, find_family
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
 from meshcache.hashing import key_hash, split_region, strip_variant
+from meshcache.integrations.orm.tables import EVERY_TABLE, TableRecord
 from meshcache.memoized.aliases.equality import make_common
 from meshcache.memoized.scopes import split_scope
 from meshcache.nodes import Node
@@ -21,7 +22,6 @@ from meshcache.operations.listing import scan_keys
 from meshcache.operations.region import Region
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.steps import run
-from meshcache.operations.tables import EVERY_TABLE, TableRecord
 from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.sources import Kind, find_source

@@ -68,7 +68,7 @@ def scan_keys(
     if page is None and runtime.ownership.awaits_backups and not any_state:
         return _RESTART, []  # The hosts before it have left out its backups.
     position, keys = page or (0, [])
-    if globs and keys:  # A host skips slow globs, and the previous release skips all.
+    if globs and keys:  # A host skips slow globs.
         keys = [*filter(compile_glob(*globs).fullmatch, keys)]
     if position:
         return host << _POSITION_BITS | position, keys

@@ -16,8 +16,8 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 import meshcache
+from meshcache.integrations.orm import tables
 from meshcache.integrations.sqlalchemy import depends_on
-from meshcache.operations import tables
 from meshcache.operations.steps import run
 from meshcache.operations.writes import delete_many
 

@@ -22,12 +22,12 @@ import meshcache
 from meshcache import MISSING
 from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.values import MsgpackCodec
-from meshcache.memoized import invalidations
+from meshcache.integrations.orm import invalidations
 from meshcache.testing import isolated
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-CANCEL_GRACE = "meshcache.integrations.orm.sqlalchemy_connections._CANCEL_GRACE"
+CANCEL_GRACE = "meshcache.integrations.orm.sqlalchemy.connections._CANCEL_GRACE"
 DRIVERS = "psycopg", "psycopg2", "asyncpg"
 
 

@@ -2,10 +2,7 @@
 
 It clears each that lists an end of that table, unless the function has `arguments` and
 the record of tables shows that it has never read a link. A load that has not queried
-the listed end counts as having read them (`Reader.end`), and so does a `set`.
-
-The record knows nothing of the results of 0.12. So each process first clears the
-function once, unless that is new.
+the listed end counts as having read them (`TableReader.end`), and so does a `set`.
 """
 
 from __future__ import annotations
@@ -14,10 +11,14 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final, final
 
 from meshcache.integrations.orm.dependencies import Dependency
-from meshcache.memoized.aliases.aliases import has_previous_release
-from meshcache.memoized.invalidations import BatchedWrite
+from meshcache.integrations.orm.invalidations import BatchedWrite
+from meshcache.integrations.orm.tables import (
+    Reading,
+    Record,
+    Use,
+    open_record,
+)
 from meshcache.operations.steps import Steps
-from meshcache.operations.tables import Reading, Record, TableRecord, Use, open_record
 from meshcache.runtime.runtime import Runtime
 
 
@@ -32,7 +33,6 @@ class LinkWrite:
     def __init__(self, links: Mapping[str, Collection[Dependency]]) -> None:
         self._links = links
         self.due: Final = {each for listing in links.values() for each in listing}
-        self._firsts: list[tuple[TableRecord, str, str]] = []
 
     def spare_functions(
         self, records: Mapping[Runtime | None, Record | None]
@@ -43,8 +43,7 @@ class LinkWrite:
             runtime = source.attach()
             record = records.get(runtime)
             if runtime and record and not self._may_have_read(dependency, record):
-                steps = self._spare(dependency, source, runtime, record.life)
-                yield BatchedWrite(runtime, steps)
+                yield BatchedWrite(runtime, self._spare(dependency, runtime))
 
     def _may_have_read(self, dependency: Dependency, record: Record) -> bool:
         name = dependency.function.region.name
@@ -52,21 +51,6 @@ class LinkWrite:
         wanted = (Reading(link, name, Use.TABLE) for link in self._links)
         return name not in record.functions or not record.readings.isdisjoint(wanted)
 
-    def _spare(
-        self, dependency: Dependency, source: TableRecord, runtime: Runtime, life: str
-    ) -> Steps[None]:
-        function = dependency.function
-        name = function.region.name
-        if has_previous_release(runtime):
-            source.cleared.clear()
-        elif (yield from function.is_new(runtime)):
+    def _spare(self, dependency: Dependency, runtime: Runtime) -> Steps[None]:
+        if not (yield from dependency.function.may_have_set_results(runtime)):
             self.due.remove(dependency)
-        elif source.cleared.get(name) != life:
-            self._firsts.append((source, name, life))
-        elif not (yield from function.may_have_set_results(runtime)):
-            self.due.remove(dependency)
-
-    def note_cleared(self) -> None:
-        """Note that the functions in `due` have been cleared."""
-        for source, name, life in self._firsts:
-            source.cleared[name] = life

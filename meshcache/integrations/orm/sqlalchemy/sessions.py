@@ -17,23 +17,23 @@ from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
 from meshcache.integrations.orm.changes import Transaction
 from meshcache.integrations.orm.hooks import Hook, Method, call_after
-from meshcache.integrations.orm.sqlalchemy_connections import (
+from meshcache.integrations.orm.readers import UNKNOWN_SNAPSHOT, take_snapshot
+from meshcache.integrations.orm.sqlalchemy.connections import (
     STATE,
     finish,
     open_transaction,
     record_load,
 )
-from meshcache.integrations.orm.sqlalchemy_rows import listen_to_rows
-from meshcache.integrations.orm.sqlalchemy_schema import (
+from meshcache.integrations.orm.sqlalchemy.rows import listen_to_rows
+from meshcache.integrations.orm.sqlalchemy.schema import (
     dependencies,
     get_schema,
     list_mappers,
     list_related_tables,
     list_tables,
 )
+from meshcache.integrations.orm.tables import EVERY_TABLE, Use, make_tag, records
 from meshcache.operations.commits import Repeat, Repeats, iter_writers, track_writer
-from meshcache.operations.readers import UNKNOWN_SNAPSHOT, take_snapshot
-from meshcache.operations.tables import EVERY_TABLE, Use, make_tag, records
 from meshcache.runtime.loading.chain import (
     ActiveLoad,
     add_detour,

@@ -18,7 +18,7 @@ from meshcache.integrations.orm.dependencies import (
     iter_subclasses,
 )
 from meshcache.integrations.orm.hooks import Hook, call_after
-from meshcache.integrations.orm.statements import normalize_table
+from meshcache.integrations.orm.sql.statements import normalize_table
 
 _CASCADING: Final = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
 

@@ -19,9 +19,10 @@ from django.db.backends.utils import CursorWrapper
 
 from meshcache.integrations.orm.changes import Transaction, record_tables
 from meshcache.integrations.orm.dependencies import iter_subclasses
-from meshcache.integrations.orm.django_schema import get_schema
+from meshcache.integrations.orm.django.schema import get_schema
 from meshcache.integrations.orm.hooks import Hook, Method, install_hooks
-from meshcache.integrations.orm.statements import (
+from meshcache.integrations.orm.readers import Snapshot
+from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
     Effect,
     Statement,
@@ -33,7 +34,6 @@ from meshcache.integrations.orm.statements import (
     render_sql,
 )
 from meshcache.operations.commits import track_writer
-from meshcache.operations.readers import Snapshot
 from meshcache.runtime.loading.chain import get_load
 
 _STATE: Final = "_meshcache"

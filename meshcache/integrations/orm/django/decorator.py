@@ -1,37 +1,23 @@
-"""`depends_on` for Django, and the `install` of its hooks; see `changes`."""
+"""`depends_on` for Django."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from django import VERSION
 from django.apps import apps
-from django.conf import settings
-from django.db import close_old_connections, connections
-from django.db.backends.utils import CursorWrapper
 from django.db.models import Model
-from django.db.models.signals import class_prepared
 from django.db.models.utils import make_model_tuple
-from django.db.transaction import Atomic
 
 from meshcache.errors import ConfigError
-from meshcache.integrations.orm import django_connections, django_rows
 from meshcache.integrations.orm.dependencies import (
     ArgumentsOf,
     Dependency,
     Invalidatable,
 )
-from meshcache.integrations.orm.django_schema import dependencies, get_schema
-from meshcache.integrations.orm.hooks import (
-    install_hooks,
-    require_names,
-    require_parameters,
-)
+from meshcache.integrations.orm.django.schema import dependencies, get_schema
 from meshcache.operations.frameworks import follow_frameworks, unsupported
-from meshcache.operations.loads.hooks import around_loads
 
 F = TypeVar("F", bound=Invalidatable)
 
@@ -77,7 +63,7 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
     def decorate(function: F) -> F:
         dependency = Dependency(function, (), arguments)
         follow_frameworks()
-        if "orm.django" in unsupported:
+        if "orm.django.install" in unsupported:
             dependency.store_nothing()
         dependency.record_tables(get_schema)
         dependencies.append(dependency)
@@ -95,37 +81,3 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
 def _add_model(dependency: Dependency, model: Any) -> None:
     dependency.models += (model,)
     get_schema.reset()
-
-
-@contextmanager
-def _close_connections() -> Iterator[None]:
-    """Release the connections of a background load, as Django does after a request."""
-    if not settings.configured:
-        yield
-        return
-    close_old_connections()
-    try:
-        yield
-    finally:
-        close_old_connections()
-
-
-def install() -> None:
-    """Follow Django's statements, transactions and rows.
-
-    Raises:
-        ImportError, AttributeError: this version of Django is not supported.
-    """
-    around_loads(_close_connections)
-    # This runs unasked, so pip has not checked Django's version.
-    if VERSION < (4, 1):
-        raise ImportError("its transactions can be followed from 4.1 on")
-    require_names(Atomic(None, savepoint=False, durable=False), "_from_testcase")
-    require_parameters(
-        CursorWrapper, "_execute_with_wrappers", "self sql params many executor"
-    )
-    install_hooks([*django_connections.HOOKS, *django_rows.HOOKS])
-    class_prepared.connect(get_schema.reset)
-    if settings.configured:
-        for connection in connections.all(initialized_only=True):
-            django_connections.get_tracker(connection)

@@ -18,13 +18,13 @@ from typing import Final
 from django.apps import apps
 from django.conf import settings
 
+from meshcache.integrations.orm.tables import open_record
 from meshcache.logs import Logger
 from meshcache.memoized.identity.project import (
     describe_package,
     is_library_file,
     list_files,
 )
-from meshcache.operations.tables import open_record
 
 _USE: Final = re.compile(
     rb"^[ \t]*(?:@|[\w.]+ *= *)(?:\w+\.)*depends_on\(", re.MULTILINE

@@ -18,8 +18,8 @@ from sqlalchemy import Connection, util
 
 from meshcache.integrations.orm.changes import Transaction, record_tables
 from meshcache.integrations.orm.hooks import Hook, Method
-from meshcache.integrations.orm.sqlalchemy_schema import get_schema
-from meshcache.integrations.orm.statements import (
+from meshcache.integrations.orm.readers import Snapshot, take_snapshot
+from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
     Effect,
     Statement,
@@ -30,8 +30,8 @@ from meshcache.integrations.orm.statements import (
     parse_statement,
     render_sql,
 )
+from meshcache.integrations.orm.sqlalchemy.schema import get_schema
 from meshcache.operations.commits import track_writer
-from meshcache.operations.readers import Snapshot, take_snapshot
 from meshcache.runtime.loading.chain import get_load
 
 STATE: Final = "_meshcache"

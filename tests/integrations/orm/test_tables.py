@@ -10,12 +10,13 @@ from typing import Final
 import pytest
 
 from meshcache import MISSING
+from meshcache.integrations.orm import tables
 from meshcache.integrations.orm.changes import Transaction, record_tables
 from meshcache.integrations.orm.dependencies import Dependency, Schema
-from meshcache.integrations.orm.statements import Effect, WrittenTables
+from meshcache.integrations.orm.readers import take_snapshot
+from meshcache.integrations.orm.sql.statements import Effect, WrittenTables
 from meshcache.memoized.monitor import FunctionMonitor
-from meshcache.operations import tables
-from meshcache.operations.readers import readers, take_snapshot
+from meshcache.operations.readers import readers
 from meshcache.operations.steps import run
 from meshcache.operations.writes import delete_many, write_one
 from meshcache.wire.fields import NO_EXPIRY

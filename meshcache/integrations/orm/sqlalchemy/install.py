@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from sqlalchemy.orm import Session, SessionTransaction
 
-from meshcache.integrations.orm import (
-    sqlalchemy_connections,
-    sqlalchemy_rows,
-    sqlalchemy_schema,
-    sqlalchemy_sessions,
-)
 from meshcache.integrations.orm.hooks import install_hooks, require_names
+from meshcache.integrations.orm.sqlalchemy import (
+    connections,
+    rows,
+    schema,
+    sessions,
+)
 from meshcache.operations.commits import other_writers
 
 
@@ -28,11 +28,11 @@ def install() -> None:
     require_names(SessionTransaction, "_state")
     install_hooks(
         [
-            *sqlalchemy_schema.HOOKS,
-            *sqlalchemy_connections.HOOKS,
-            *sqlalchemy_rows.HOOKS,
-            *sqlalchemy_sessions.HOOKS,
+            *schema.HOOKS,
+            *connections.HOOKS,
+            *rows.HOOKS,
+            *sessions.HOOKS,
         ]
     )
-    sqlalchemy_connections.session_checks.append(sqlalchemy_sessions.record_query)
-    other_writers.append(sqlalchemy_sessions.list_other_sessions)
+    connections.session_checks.append(sessions.record_query)
+    other_writers.append(sessions.list_other_sessions)

@@ -37,6 +37,7 @@ from meshcache.lifecycle.lifecycle import Lifecycle, NodeState
 from meshcache.logs import Logger
 from meshcache.model import MISSING
 from meshcache.operations.invalidations import abandon_hashes, invalidate_hashes
+from meshcache.operations.readers import record_checks
 from meshcache.operations.reads import look_up, near_value
 from meshcache.operations.region import NodeSource, Region, open_internal_region
 from meshcache.operations.remote.reads import read_one
@@ -168,18 +169,14 @@ class TableRecord:
         sender: invalidates the tags. It is the region of the first function with
             `depends_on`, since that says how to deal with a silent host.
         is_needed: whether the project is known to use `depends_on`.
-        prepared_for: the id of the node whose first load has completed the record.
-        cleared: the functions that this process has cleared for a many-to-many table,
-            each with the life of the record then.
     """
 
     def __init__(self, node_source: NodeSource) -> None:
         self.region: Final = open_internal_region(node_source, is_near=True)
         self.sender = open_internal_region(node_source, waits=True)
         self.is_needed = False
-        self.prepared_for = b""
+        self._completed_for = b""
         self.written: Written | None = None
-        self.cleared: Final[dict[str, str]] = {}
         self._trusted: Record | None = None
 
     def attach(self) -> Runtime | None:
@@ -250,6 +247,12 @@ class TableRecord:
                 return True
             return (yield from self._extend(runtime, readings)) is not None
         return False
+
+    def complete_once(self, runtime: Runtime) -> Steps[None]:
+        """Complete the record before the node's first load, as that outdates loads."""
+        if self._completed_for != runtime.me.node_id:
+            self._completed_for = runtime.me.node_id
+            yield from self.add(runtime, ())
 
     def read(self, runtime: Runtime) -> Steps[Record | None]:
         """Return the complete record; None if its host does not answer."""
@@ -350,10 +353,17 @@ def _find_default_node() -> Lifecycle | None:
     return node
 
 
-def list_written(runtime: Runtime) -> list[TableRecord]:
-    """Return the records that this process has written on a node."""
+def _list_checks(runtime: Runtime) -> list[Steps[object]]:
+    """Return a read of each record that this process has written on a node."""
     found = ((each, each.written) for each in list_records())
-    return [each for each, written in found if written and written.runtime is runtime]
+    return [
+        each.read(runtime)
+        for each, written in found
+        if written and written.runtime is runtime
+    ]
+
+
+record_checks.append(_list_checks)
 
 
 @lru_cache(maxsize=1)

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from meshcache.integrations.orm.sql_text import Code, extract_code
+from meshcache.integrations.orm.sql.text import Code, extract_code
 
 _VERBS: Final = ("insert", "update", "delete", "replace", "merge", "truncate")
 _WORDS: Final = {verb: re.compile(rf"{verb}\b(?<!_{verb})") for verb in _VERBS}

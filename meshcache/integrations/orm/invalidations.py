@@ -58,12 +58,8 @@ class WatchedFunction:
         """Let a call without its optional arguments stand for those with them."""
         self._handles._tag_shorter_calls()
 
-    def is_new(self, runtime: Runtime) -> Steps[bool]:
-        """Return True only if it has no result from `set`, or from 0.12."""
-        return self._handles._aliases.is_new(runtime)
-
     def may_have_set_results(self, runtime: Runtime) -> Steps[bool]:
-        """Return False if its record shows that this release has `set` no result."""
+        """Return False if its record shows that it has no result from `set`."""
         usage = yield from self._handles._aliases.synchronize(runtime)
         return usage is None or usage.is_full or SET_BY_HAND in usage.flags
 

@@ -20,12 +20,12 @@ from django.db.models.deletion import Collector
 
 from meshcache.integrations.orm.changes import Calls
 from meshcache.integrations.orm.dependencies import Dependency
-from meshcache.integrations.orm.django_connections import (
+from meshcache.integrations.orm.django.connections import (
     RowReport,
     Tracker,
     get_tracker,
 )
-from meshcache.integrations.orm.django_schema import (
+from meshcache.integrations.orm.django.schema import (
     dependencies,
     find_narrowed,
     get_schema,
@@ -35,7 +35,7 @@ from meshcache.integrations.orm.django_schema import (
     list_tables,
 )
 from meshcache.integrations.orm.hooks import Hook, Method
-from meshcache.integrations.orm.statements import WrittenTables
+from meshcache.integrations.orm.sql.statements import WrittenTables
 from meshcache.interrupts import is_interrupt
 
 _INTEGER_KEYS: Final = AutoField, BigAutoField

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.integrations.orm.statements import (
+from meshcache.integrations.orm.sql.statements import (
     Effect,
     parse_read,
     parse_statement,

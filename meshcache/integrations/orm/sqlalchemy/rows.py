@@ -32,19 +32,19 @@ from sqlalchemy.sql import operators
 
 from meshcache.integrations.orm.dependencies import Dependency
 from meshcache.integrations.orm.hooks import Hook, Method
-from meshcache.integrations.orm.sqlalchemy_connections import (
+from meshcache.integrations.orm.sql.statements import normalize_table
+from meshcache.integrations.orm.sqlalchemy.connections import (
     is_autocommit,
     open_transaction,
     report_rows,
 )
-from meshcache.integrations.orm.sqlalchemy_schema import (
+from meshcache.integrations.orm.sqlalchemy.schema import (
     add_metadata,
     get_schema,
     list_classes,
     list_mappers,
     list_tables,
 )
-from meshcache.integrations.orm.statements import normalize_table
 
 _ROW_WRITERS: Final = (
     ["emit_insert_statements", "save_obj"],

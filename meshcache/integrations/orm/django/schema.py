@@ -15,7 +15,7 @@ from meshcache.integrations.orm.dependencies import (
     Schema,
     iter_subclasses,
 )
-from meshcache.integrations.orm.statements import normalize_table
+from meshcache.integrations.orm.sql.statements import normalize_table
 
 dependencies: Final[list[Dependency]] = []
 

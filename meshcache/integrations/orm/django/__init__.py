@@ -1,0 +1,1 @@
+"""The hooks in Django, and its `depends_on`."""

@@ -1,0 +1,1 @@
+"""Reads SQL, for both ORMs."""
