@@ -13,8 +13,11 @@ from meshcache.integrations.orm.sql.statements import (
     Effect,
     parse_read,
     parse_statement,
-    parse_write,
 )
+
+
+def parse_write(sql, dialect=""):
+    return parse_statement(sql, dialect).write
 
 
 @pytest.mark.parametrize(
@@ -145,7 +148,9 @@ def test_the_same_tables_count_as_written_as_in_sqlite(parts):
 
 
 def test_a_delete_after_an_insert_does_not_count_as_an_insert():
-    assert ("", {"a", "b"}) == parse_write("INSERT INTO a VALUES (1); DELETE FROM b")
+    assert ("", {"a", "b"}) == parse_write("INSERT INTO a VALUES (1); DELETE FROM b")[
+        :2
+    ]
 
 
 @pytest.mark.parametrize(
@@ -159,7 +164,7 @@ def test_a_delete_after_an_insert_does_not_count_as_an_insert():
     ],
 )
 def test_only_a_cascading_truncate_writes_unnamed_tables(sql, cascades):
-    assert cascades == parse_write(sql, "postgresql").cascades
+    assert cascades == parse_write(sql, "postgresql").reaches_all
 
 
 @pytest.mark.parametrize(
@@ -195,8 +200,12 @@ def test_a_query_reads_the_tables_of_its_from_clauses(sql, tables):
         ("ROLLBACK TO SAVEPOINT a", Effect.ROLLBACK),
         ("CALL restock()", Effect.UNKNOWN),
         ("SELECT * FROM add_tea(1)", Effect.UNKNOWN),
-        ("SELECT * INTO copied FROM tea", Effect.UNKNOWN),
-        ("SELECT 1; EXECUTE prepared", Effect.UNKNOWN),
+        ("SELECT * INTO TEMP copied FROM tea", Effect.UNKNOWN),
+        ("CREATE TEMP TABLE copied AS SELECT * FROM tea", Effect.UNKNOWN),
+        ("CREATE INDEX a ON tea (b)", Effect.UNKNOWN),
+        ("SELECT * INTO tea FROM other", Effect.WRITE),
+        ("CREATE TABLE IF NOT EXISTS tea AS SELECT 1", Effect.WRITE),
+        ("DROP TABLE other, tea", Effect.WRITE),
         ("COPY (SELECT 1 FROM tea) TO STDOUT", Effect.UNKNOWN),
         ("COPY tea (a) FROM STDIN", Effect.WRITE),
         ("REFRESH MATERIALIZED VIEW tea", Effect.WRITE),
@@ -210,3 +219,81 @@ def test_a_statement_may_write_unless_it_is_known_as_a_read(sql, effect):
 
     assert effect is statement.effect
     assert effect is not Effect.WRITE or "tea" in statement.write.tables
+
+
+@pytest.mark.parametrize("dialect", ["postgresql", "sqlite", "mysql", "mssql", ""])
+@pytest.mark.parametrize(
+    "value",
+    ["{}", "{}.5", "'a{}'", "%s", "%(p{})s", "%(p_{})s", "${}", ":p{}", "?{}", "@p{}"],
+)
+def test_the_values_of_a_bulk_update_are_no_tables(dialect, value):
+    rows = ", ".join(f"({value.format(number)})" for number in range(200))
+    sql = f"UPDATE price AS p SET cents = v.a FROM (VALUES {rows}) v WHERE p.id = v.b"
+
+    write = parse_write(sql, dialect)
+
+    assert "price" in write.tables
+    assert len(write.tables | write.events) < 50
+    assert not write.reaches_all
+
+
+@pytest.mark.parametrize(
+    ("sql", "events"),
+    [
+        ('INSERT INTO "tea" ("updated") VALUES (%s)', "insert"),
+        ('UPDATE "tea" SET "kind_id" = %s WHERE "tea"."id" = %s', "update"),
+        ('UPDATE "tea" SET "id" = %s WHERE "tea"."id" = %s', "update,update of id"),
+        ("UPDATE tea SET a = ' where ', id = 2", "update,update of id"),
+        ("update tea set (a, ID) = (1, 2)", "update,update of id"),
+        ("update tea set a = 1 where id = 2", "update"),
+        (
+            "INSERT INTO tea (a) VALUES (1) ON CONFLICT DO UPDATE SET a = 1",
+            "insert,update",
+        ),
+        ("DELETE FROM tea WHERE id = 1", "delete"),
+        ("REPLACE INTO tea VALUES (1)", "insert,update,update of id,delete"),
+    ],
+)
+def test_a_write_reports_what_it_does_to_the_rows(sql, events):
+    expected = {f"tea ({action})" for action in [*events.split(","), "write"]}
+
+    assert {*expected, "(any write)"} == parse_write(sql, "sqlite").events
+
+
+@pytest.mark.parametrize(
+    ("sql", "routines"),
+    [
+        ('SELECT COUNT(*), lower(a) FROM "tea" WHERE (a IN (1) AND (b))', ""),
+        ("SELECT a, shop.Restock (a) FROM tea", "restock()"),
+        ('SELECT "Restock"/* now */(a) FROM tea', "restock()"),
+        ("SELECT 'restock(1)' FROM tea", ""),
+        ('INSERT INTO "tea" ("a") VALUES (draw_number())', "draw_number()"),
+        ("CALL shop.restock", "restock()"),
+        ("DO $$ BEGIN PERFORM restock(); END $$", "restock()"),
+    ],
+)
+def test_a_statement_reports_the_functions_that_it_calls(sql, routines):
+    statement = parse_statement(sql, "postgresql")
+    write = statement.write or statement.calls
+
+    calls = {each for each in write.events if each.endswith("()")} if write else set()
+    assert {*routines.split()} == calls
+
+
+@pytest.mark.parametrize(
+    ("sql", "reaches_all"),
+    [
+        ("CREATE OR REPLACE VIEW a AS SELECT 1", True),
+        ("CREATE TRIGGER a AFTER INSERT ON b EXECUTE FUNCTION c()", True),
+        ("CREATE TABLE a PARTITION OF b DEFAULT", True),
+        ("ALTER TABLE a ADD FOREIGN KEY (b) REFERENCES c ON DELETE SET NULL", True),
+        ("DO $$ BEGIN EXECUTE 'DELETE FROM ' || 'tea'; END $$", True),
+        ("UPDATE %s SET a = 1", True),
+        ("DELETE FROM sale_%s", True),
+        ("CREATE TABLE a (b int REFERENCES c)", False),
+        ("ALTER TABLE a ADD b int", False),
+        ("DROP TABLE a", False),
+    ],
+)
+def test_a_write_counts_for_all_tables_only_if_its_reach_is_unknown(sql, reaches_all):
+    assert reaches_all == parse_write(sql, "postgresql").reaches_all

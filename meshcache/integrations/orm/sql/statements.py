@@ -1,75 +1,83 @@
-"""Finds what an SQL statement does, and which tables it reads or writes."""
+"""Finds what an SQL text does to its transaction, and which tables it reads or writes.
+
+Every statement of the application passes through here. So the forms that the ORMs write
+are recognized without the lexer, and the results for short texts are cached.
+"""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
 from contextlib import closing, suppress
 from enum import Enum, auto
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from meshcache.integrations.orm.sql.text import Code, extract_code
+from meshcache.integrations.orm.sql.events import (
+    Action,
+    list_call_events,
+    list_write_events,
+)
+from meshcache.integrations.orm.sql.keywords import is_built_in
+from meshcache.integrations.orm.sql.reads import Reads, find_calls, find_reads
+from meshcache.integrations.orm.sql.tokens import (
+    MYSQL,
+    WORD_CHARACTER,
+    Kind,
+    Token,
+    Tokens,
+    get_token,
+    normalize_table,
+    split_statements,
+)
+from meshcache.integrations.orm.sql.writes import (
+    SCHEMA_VERBS,
+    Writes,
+    add_statement,
+    find_temporary_table,
+    runs_text,
+)
 
-_VERBS: Final = ("insert", "update", "delete", "replace", "merge", "truncate")
-_WORDS: Final = {verb: re.compile(rf"{verb}\b(?<!_{verb})") for verb in _VERBS}
-_BULK_WRITE: Final = re.compile(
-    r"[\s(]*(?:alter\s+table|rename\s+table|refresh|load\s+(?:data|xml)"
-    r"|copy\s+[^(\s][^;]*?\bfrom)\b"
-)
-_BULK_WORD: Final = re.compile(r"\b(?:alter|rename|refresh|load|copy)\b")
+__all__ = [
+    "PLAIN_READ",
+    "Boundary",
+    "Effect",
+    "Statement",
+    "WrittenTables",
+    "is_in_wal_mode",
+    "keeps_snapshot",
+    "normalize_table",
+    "parse_read",
+    "parse_reads",
+    "parse_statement",
+    "render_sql",
+]
+
 _MAX_CACHED_CHARS: Final = 8192
-_NAME: Final = r""""[^"\\]+"|`[^`]+`|\[[^\[\]]+\]|'\d+'|[\w$]+"""
-_ONE_TABLE: Final = (
-    r"(?P<verb>(?:insert|replace)(?=\s+into)|update|delete(?=\s+from))"
-    rf"\s+(?:(?:into|from)\s+)?(?:(?:{_NAME})\s*\.\s*)*(?P<table>{_NAME})"
-    r"\s*(?:\(|$|\b(?:set|where|values|default)\b)"
+_NAME: Final = rf'"[^"\\]+"|`[^`]+`|{WORD_CHARACTER}+'
+_PLAIN_WRITE: Final = re.compile(
+    r"(?P<verb>INSERT(?= INTO)|UPDATE|DELETE(?= FROM))(?: INTO| FROM)? "
+    rf"(?:(?:{_NAME})\.)*(?P<table>{_NAME})(?:(?<!ONLY) \(| SET | WHERE |$)"
 )
-_PLAIN_COMMENT: Final = r"/\*(?!M?!)[^*]*(?<!/)\*/|--[ \t][^\r\n]*\r?\n"
-_PLAIN_START: Final = re.compile(
-    rf"[\s(]*(?:(?:{_PLAIN_COMMENT})[\s(]*)*(?:select\b|{_ONE_TABLE})", re.IGNORECASE
-)
-"""The start of most statements, which all databases read in the same way."""
-_KEYWORD: Final = re.compile(r"[\s(]*(\w+)")
-_INNER_WRITE: Final = re.compile(
-    r"\b(?:for|key)\s+update\b"  # That locks the rows of a SELECT.
-    r"|((?<![.$])\b(?:insert|replace|merge)\s+(?:into|or)\b"
-    r"|(?<![.$])\b(?:update|delete)\s+[\w\"'%]"
-    r"|\)\s*(?:insert|merge)\s+[\w\"])"  # SQL Server needs no INTO.
-)
-_RUNS_INNER: Final = re.compile(
-    r"[\s(]*(?:with|begin|declare|analyze|copy|set\s+nocount"
-    r"|explain\s*(?:\([^)]*)?\banaly[sz]e)\b"
-)
-"""The start of a statement that may run a write within it."""
-_CODE_NAME: Final = re.compile(r"""(?:update|into|from)\s+'\d+'|'\d+'|"\d+"|[\w$]+""")
+_UPSERT: Final = re.compile(r"update\b")
+_ID_TARGET: Final = re.compile(r"""id(?<![a-z_]id)["`\]]?\s*[=,)]|rowid""")
+_REVERSED_CALL: Final = re.compile(rf"\(\s*+({WORD_CHARACTER}+|[\"`]|/\*)")
+"""Matches in the reversed text, where the search for a parenthesis is fast."""
+_SIGNS_OF_EFFECTS: Final = re.compile(r"(?:for|into|lock)[\s()/\"-]|_lock_")
+"""A query without any of these neither locks nor writes."""
 
 _QUERIES: Final = frozenset({"select", "with", "values", "table", "declare", "fetch"})
 _CONTROLS: Final = frozenset(
     {"begin", "start", "savepoint", "release", "commit", "end", "set", "reset", "use"}
     | {"show", "explain", "describe", "desc", "pragma", "close", "move", "unlock"}
 )
+_AFTER_END: Final = frozenset({";", "work", "transaction", "and"})
+_COMMITTING_IN_MYSQL: Final = SCHEMA_VERBS | {"truncate", "lock", "grant", "revoke"}
 _LOCKING: Final = re.compile(
-    r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b"
-    r"|\block\s+in\b|advisory_(?:xact_)?lock|\b(?:get_lock|updlock|xlock)\b"
+    r"\bfor (?:no )?(?:key )?(?:update|share)\b"
+    r"|\block in\b|advisory_(?:xact_)?lock|\b(?:get_lock|updlock|xlock)\b"
 )
-_SIGNS_OF_EFFECTS: Final = "for ", "for\n", "into ", "into\n", "lock(", "lock ", "lock)"
-"""A query without any of these neither locks nor writes."""
-_FROM_TABLE: Final = re.compile(r"""\bfrom\s+(?:["`\[]|[\w$.]++(?!\s*\())""")
-_CALL: Final = re.compile(r"""([\w$]+|"\d+")\s*\(""")
-_READING_CALL: Final = re.compile(
-    r"select|as|in|and|or|not|exists|values|from|cast|coalesce|count|now|version"
-    r"|database|set_config|last_insert_(?:row)?id|nextval|currval|(?:current|pg)_\w+"
-)
-"""What is followed by a parenthesis, and is no function that may write a table."""
 _SNAPSHOT: Final = re.compile("repeatable|serializable|snapshot", re.IGNORECASE)
-
-_WORD_OR_MARK: Final = re.compile(r"""'\d+'|"\d+"|[\w$]+|[(),.;]""")
-_AFTER_FROM: Final = frozenset({"where", "group", "having", "window", "order", "limit"})
-_SET_OPERATORS: Final = frozenset(
-    {"", "(", ")", ";", "all", "union", "except", "intersect"}
-)
 
 
 class Effect(Enum):
@@ -85,21 +93,41 @@ class Effect(Enum):
     WRITE = auto()
 
 
+class Boundary(Enum):
+    """How a statement begins or ends a transaction."""
+
+    BEGIN = auto()
+    SAVEPOINT = auto()
+    """It sets or releases one, which in SQLite can begin or commit a transaction."""
+    SNAPSHOT = auto()
+    """It takes the transaction's snapshot, without any query."""
+    IMPORT = auto()
+    """It gives the transaction the snapshot of another."""
+    COMMIT = auto()
+    ROLLBACK = auto()
+
+
 class WrittenTables(NamedTuple):
     """What some SQL may write, in lower case.
 
     Attributes:
         verb: the first keyword of its writes; empty if they differ.
-        tables: the tables; see `parse_write` for the other words among them.
+        tables: if it has several targets, some other names may be among them.
+        events: by which it may reach further tables; see `events`.
+        is_complete: False if it may write any table, whatever the catalog says.
+        changes_catalog: whether it may change how tables depend on each other.
     """
 
     verb: str
     tables: frozenset[str]
+    events: frozenset[str] = frozenset()
+    is_complete: bool = True
+    changes_catalog: bool = False
 
     @property
-    def cascades(self) -> bool:
-        """Whether it is `TRUNCATE ... CASCADE`, which follows every foreign key."""
-        return "truncate" in self.tables and "cascade" in self.tables
+    def reaches_all(self) -> bool:
+        """Whether it counts for all tables."""
+        return self.changes_catalog or not self.is_complete
 
 
 class Statement(NamedTuple):
@@ -108,11 +136,17 @@ class Statement(NamedTuple):
     Attributes:
         write: given if its effect is `WRITE`.
         sets_snapshot: whether it chooses a level of isolation that keeps a snapshot.
+        calls: given if it is no write, but calls functions that may write.
+        boundaries: in their order.
+        temporary: the temporary tables that it creates.
     """
 
     effect: Effect
     write: WrittenTables | None = None
     sets_snapshot: bool = False
+    calls: WrittenTables | None = None
+    boundaries: tuple[Boundary, ...] = ()
+    temporary: tuple[str, ...] = ()
 
 
 PLAIN_READ: Final = Statement(Effect.READ)
@@ -120,46 +154,172 @@ PLAIN_READ: Final = Statement(Effect.READ)
 
 
 def parse_statement(sql: str, dialect: str = "") -> Statement:
-    """Return what the statements in *sql* do; see `parse_write`."""
+    """Return what the statements in *sql* do; see `split_statements`."""
     is_short = len(sql) <= _MAX_CACHED_CHARS
     return (_classify_cached if is_short else _classify)(sql, dialect)
 
 
 def _classify(sql: str, dialect: str) -> Statement:
-    if (write := parse_write(sql, dialect)) is not None:
-        return Statement(Effect.WRITE, write)
-    if sql[:7] == "SELECT " and ";" not in sql:  # As the ORMs write it.
-        lower = sql.lower()
-        is_plain = not any(map(lower.__contains__, _SIGNS_OF_EFFECTS))
-        if is_plain and _FROM_TABLE.search(lower, max(lower.find("from"), 0)):
-            return PLAIN_READ
-    texts = [
-        text for code in extract_code(sql, dialect) for text in code.text.split(";")
-    ]
-    effect = max(map(_find_effect, texts), key=lambda each: each.value)
-    is_setting = effect is Effect.CONTROL or len(texts) > 1
-    sets_snapshot = is_setting and "isolation" in sql.lower() and keeps_snapshot(sql)
-    return Statement(effect, None, sets_snapshot)
+    plain = None if ";" in sql else _classify_plain(sql)
+    return plain or _classify_tokens(split_statements(sql, dialect), dialect)
 
 
 _classify_cached: Final = lru_cache(maxsize=512)(_classify)
 
 
-def _find_effect(text: str) -> Effect:
-    """Return the effect of one statement, in which `parse_write` has found no write."""
-    keyword = found[1] if (found := _KEYWORD.match(text)) else "begin"
-    if keyword == "rollback":
+def _classify_plain(sql: str) -> Statement | None:
+    """Return what a statement does if it has a form that the ORMs write."""
+    if sql.startswith("SELECT "):
+        lower = sql.lower()
+        is_plain = not _SIGNS_OF_EFFECTS.search(lower) and not _may_call(lower)
+        return PLAIN_READ if is_plain and "set_config" not in lower else None
+    if (start := _PLAIN_WRITE.match(sql)) is None:
+        return None
+    verb = start["verb"].lower()
+    rest = sql[start.end() :].lower()
+    if _may_call(rest) or (verb == "insert" and _UPSERT.search(rest)):
+        return None
+    if verb == "update" and _ID_TARGET.search(_strip_condition(rest)):
+        return None
+    table = normalize_table(start["table"])
+    events = list_write_events(table, frozenset({Action(verb)}))
+    return Statement(Effect.WRITE, WrittenTables(verb, frozenset({table}), events))
+
+
+def _strip_condition(assignments: str) -> str:
+    """Return the text before an update's `WHERE`, or all if that is not plain."""
+    before = assignments.partition(" where ")[0]
+    is_plain = "select" not in before and not any(each in before for each in "'$/-#")
+    return before if is_plain else assignments
+
+
+def _may_call(lower: str) -> bool:
+    names = {*_REVERSED_CALL.findall(lower[::-1])}
+    return not all(is_built_in(name[::-1]) for name in names)
+
+
+def _classify_tokens(statements: list[list[Token]], dialect: str) -> Statement:
+    writes = Writes()
+    verbs = set()
+    effect = Effect.CONTROL
+    calls: set[str] = set()
+    for tokens in statements:
+        own = Writes()
+        add_statement(own, tokens, dialect)
+        if own:
+            verbs.add(_find_keyword(tokens))
+            writes.include(own)
+        called = _list_routines(tokens, dialect)
+        calls |= called
+        effect = max(effect, _find_effect(tokens, called, dialect), key=_get_rank)
+    boundaries = [
+        each for tokens in statements for each in _list_boundaries(tokens, dialect)
+    ]
+    statement = Statement(
+        effect,
+        sets_snapshot=any(map(_sets_snapshot, statements)),
+        boundaries=tuple(boundaries),
+        temporary=tuple(filter(None, map(find_temporary_table, statements))),
+    )
+    events = list_call_events(calls)
+    if not writes:
+        called_only = WrittenTables("", frozenset(), events) if events else None
+        statement = statement._replace(calls=called_only)
+        return PLAIN_READ if statement == PLAIN_READ else statement
+    write = WrittenTables(
+        verbs.pop() if len(verbs) == 1 else "",
+        frozenset(writes.actions),
+        events.union(*(list_write_events(*each) for each in writes.actions.items())),
+        writes.is_complete,
+        writes.changes_catalog,
+    )
+    return statement._replace(effect=Effect.WRITE, write=write)
+
+
+def _get_rank(effect: Effect) -> int:
+    return effect.value
+
+
+def _find_keyword(tokens: Tokens) -> str:
+    return next((token.key for token in tokens if token.key != "("), "")
+
+
+def _list_routines(tokens: Tokens, dialect: str) -> set[str]:
+    """Return what a statement calls, apart from the database's own functions."""
+    keyword = _find_keyword(tokens)
+    if keyword in {"pragma", "prepare", "grant", "revoke", "comment"}:
+        return set()
+    if keyword in SCHEMA_VERBS and all(token.key != "select" for token in tokens):
+        return set()
+    calls = set().union(*map(find_calls, _open_block(tokens, dialect)))
+    return {name for name in calls if not is_built_in(name)}
+
+
+def _open_block(tokens: Tokens, dialect: str) -> list[Tokens]:
+    """Return the statements in a `DO` block, or else the statement itself."""
+    if tokens[0].key != "do" or dialect in MYSQL:
+        return [tokens]
+    bodies = [token.text for token in tokens if token.kind is Kind.TEXT]
+    return [each for body in bodies for each in split_statements(body, dialect)]
+
+
+def _find_effect(tokens: Tokens, calls: set[str], dialect: str) -> Effect:
+    """Return the effect of one statement, apart from the writes that it shows."""
+    keyword = _find_keyword(tokens)
+    if keyword in {"rollback", "abort"}:
         return Effect.ROLLBACK
     if keyword in _CONTROLS:
         return Effect.CONTROL
     if keyword == "lock":
         return Effect.LOCK
-    if keyword not in _QUERIES or re.search(r"\binto\b", text):
+    keys = [token.key for token in tokens]
+    if keyword not in _QUERIES or "into" in keys:
         return Effect.UNKNOWN
-    calls = () if _FROM_TABLE.search(text) else _CALL.findall(text)
-    if not all(name == "get_lock" or _READING_CALL.fullmatch(name) for name in calls):
-        return Effect.UNKNOWN
-    return Effect.LOCK if _LOCKING.search(text) else Effect.READ
+    if calls and find_reads([tokens], dialect).tables <= calls:
+        return Effect.UNKNOWN  # A query without any table is run for its effect.
+    return Effect.LOCK if _LOCKING.search(" ".join(keys)) else Effect.READ
+
+
+def _list_boundaries(tokens: Tokens, dialect: str) -> list[Boundary]:
+    keys = [token.key for token in tokens[:12]]
+    first = keys[0]
+    second = get_token(tokens, 1).key
+    is_mysql = dialect in MYSQL
+    if first in {"savepoint", "release"} and dialect == "sqlite":
+        return [Boundary.SAVEPOINT]
+    if keys[:3] == ["set", "transaction", "snapshot"]:
+        return [Boundary.IMPORT]
+    if dialect not in {"postgresql", "sqlite", *MYSQL}:  # `BEGIN` opens a block there.
+        return []
+    if (first, second) == ("start", "transaction") or (
+        first == "begin" and second != "not"
+    ):
+        commit = [Boundary.COMMIT] if is_mysql else []
+        snapshot = [Boundary.SNAPSHOT] if "consistent" in keys else []
+        return [*commit, Boundary.BEGIN, *snapshot]
+    return _list_ends(keys, is_mysql=is_mysql)
+
+
+def _list_ends(keys: list[str], *, is_mysql: bool) -> list[Boundary]:
+    first = keys[0]
+    second = keys[1] if keys[1:] else ";"
+    chain = [Boundary.BEGIN] if "chain" in keys and "no" not in keys else []
+    if first == "commit" or (first == "end" and not is_mysql and second in _AFTER_END):
+        return [Boundary.COMMIT, *chain]
+    if first in {"rollback", "abort"} and "to" not in keys:
+        return [Boundary.ROLLBACK, *chain]
+    is_committing = (
+        is_mysql and first in _COMMITTING_IN_MYSQL and "temporary" not in keys
+    )
+    return [Boundary.COMMIT] if is_committing else []
+
+
+def _sets_snapshot(tokens: Tokens) -> bool:
+    is_setting = tokens[0].key in {"set", "begin", "start"} or any(
+        token.key == "set_config" for token in tokens
+    )
+    text = " ".join(token.text for token in tokens).lower() if is_setting else ""
+    return "isolation" in text and keeps_snapshot(text)
 
 
 def is_in_wal_mode(connection: Any) -> bool:
@@ -175,134 +335,29 @@ def keeps_snapshot(isolation: object) -> bool:
     return _SNAPSHOT.search(str(getattr(isolation, "name", isolation))) is not None
 
 
-def parse_write(sql: str, dialect: str = "") -> WrittenTables | None:
-    """Return what the statements in *sql* write, or None if none is a write.
-
-    Unless a write plainly has one target, every name in it counts as a table.
-
-    Args:
-        sql: one statement or several.
-        dialect: the database's name, as the ORMs spell it. For an unknown one, all
-            that any known database would write counts.
-    """
-    end = sql.find(";")
-    if end < 0 and sql[:7] == "SELECT ":  # As the ORMs write it.
-        return None
-    is_single = end in {-1, len(sql) - 1} or not _may_write(sql[end:])
-    if is_single and (start := _PLAIN_START.match(sql)):
-        verb, table = start.groups()
-        if verb is None:
-            return None
-        return WrittenTables(verb.lower(), frozenset([normalize_table(table)]))
-    return _parse_text(sql, dialect)
-
-
-def _parse_text(sql: str, dialect: str) -> WrittenTables | None:
-    if not _may_write(sql):
-        return None
-    writes = [
-        write
-        for code in extract_code(sql, dialect)
-        for statement in code.text.split(";")
-        if (write := _find_write(statement, code))
-    ]
-    if not writes:
-        return None
-    verbs = {write.verb for write in writes}
-    tables = frozenset().union(*(write.tables for write in writes))
-    return WrittenTables(verbs.pop() if len(verbs) == 1 else "", tables)
-
-
-def _may_write(sql: str) -> bool:
-    return _has_verb(sql) or _BULK_WORD.search(sql.lower()) is not None
-
-
-def _has_verb(sql: str) -> bool:
-    lower = sql.lower()
-    return any(verb in lower and word.search(lower) for verb, word in _WORDS.items())
-
-
-def _find_write(statement: str, code: Code) -> WrittenTables | None:
-    """Return what one statement of *code* writes."""
-
-    def read_name(name: str) -> str:
-        if name[-1] not in "'\"":
-            return normalize_table(name)
-        number = int(name[:-1].rpartition(name[-1])[2])
-        return normalize_table(code.quoted[number].strip("'"))
-
-    if (keyword := _KEYWORD.match(statement)) is None:
-        return None
-    verb = keyword[1]
-    if verb == "do":  # Its code is a literal, and may run the text of another.
-        body = " ".join(code.quoted).lower()
-        names = re.findall(r'"[^"]+"', body) + re.findall(r"[\w$]+", body)
-        tables = frozenset(map(normalize_table, names))
-        return WrittenTables(verb, tables) if _has_verb(body) else None
-    is_inner = _RUNS_INNER.match(statement) and any(_INNER_WRITE.findall(statement))
-    if verb not in _VERBS and not is_inner and not _BULK_WRITE.match(statement):
-        return None
-    if (start := _PLAIN_START.match(statement)) and start["table"]:
-        return WrittenTables(verb, frozenset([read_name(start["table"])]))
-    # SQLite also takes a literal for the name of a table.
-    names = [name for name in _CODE_NAME.findall(statement) if name[0] != "'"]
-    return WrittenTables(verb, frozenset(map(read_name, names)))
-
-
 def parse_read(sql: str, dialect: str = "") -> frozenset[str]:
-    """Return the tables and views that *sql* selects from, in lower case.
+    """Return the tables that the statements in *sql* read."""
+    return parse_reads(sql, dialect).tables
 
-    The names of its common table expressions and table functions are among them.
-    """
+
+def parse_reads(sql: str, dialect: str = "") -> Reads:
+    """Return what the statements in *sql* read."""
     is_short = len(sql) <= _MAX_CACHED_CHARS
-    return (_parse_read_cached if is_short else _parse_read)(sql, dialect)
+    return (_parse_reads_cached if is_short else _parse_reads)(sql, dialect)
 
 
-def _parse_read(sql: str, dialect: str) -> frozenset[str]:
-    return frozenset().union(*map(_iter_sources, extract_code(sql, dialect)))
+def _parse_reads(sql: str, dialect: str) -> Reads:
+    statements: list[Tokens] = []
+    is_hidden = False
+    for tokens in split_statements(sql, dialect):
+        inner = _open_block(tokens, dialect)
+        statements += inner
+        is_hidden |= tokens[0].key in {"do", "execute"} and any(map(runs_text, inner))
+    reads = find_reads(statements, dialect)
+    return reads._replace(is_complete=False) if is_hidden else reads
 
 
-_parse_read_cached: Final = lru_cache(maxsize=512)(_parse_read)
-
-
-def _iter_sources(code: Code) -> Iterator[str]:
-    """Yield each name that stands where a query names a table."""
-    words = _WORD_OR_MARK.findall(code.text)
-    # For each open parenthesis: "select" in a query, and "from" in its list of tables.
-    places = [""]
-    is_expected = False
-    for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
-        if word == "(":
-            places.append("from" if is_expected else "")
-        elif word == ")":
-            places = places[:-1] or [""]
-            is_expected = False
-        elif before != "." and (place := _find_place(places[-1], before, word, after)):
-            places[-1] = place
-            is_expected = place == "from"
-        elif (
-            is_expected and "." not in {word, after} and word not in {"only", "lateral"}
-        ):
-            is_quoted = word[0] in "'\""
-            name = code.quoted[int(word[1:-1])].strip("'") if is_quoted else word
-            yield normalize_table(name)
-            is_expected = False
-
-
-def _find_place(place: str, before: str, word: str, after: str) -> str:
-    """Return "from" if a table follows *word*, "select" if none does, or else ""."""
-    if word == "from":
-        return "from" if place and before != "distinct" else ""
-    if word in {"join", "straight_join", "apply"} or (word == "," and place == "from"):
-        return "from"
-    if word == "table" and before in _SET_OPERATORS:
-        return "from"
-    if word == "for":  # Not an index hint, or a period of time.
-        return "select" if after in {"update", "share", "no", "key"} else ""
-    is_hint = word == "with" and after in {"(", "ordinality"}
-    begins_query = word in {"select", "values", "with", ";"} and not is_hint
-    ends_list = word in _AFTER_FROM and place == "from" and before != "for"
-    return "select" if begins_query or ends_list else ""
+_parse_reads_cached: Final = lru_cache(maxsize=512)(_parse_reads)
 
 
 def render_sql(sql: Any, cursor: Any) -> str:
@@ -314,8 +369,3 @@ def render_sql(sql: Any, cursor: Any) -> str:
     render = getattr(sys.modules.get("psycopg.sql"), "as_string", None)
     is_template = hasattr(sql, "interpolations")  # A t-string of Python 3.14.
     return str(render(sql, cursor) if render and is_template else sql)
-
-
-def normalize_table(name: str) -> str:
-    """Return a table name in lower case, without its schema and quotation marks."""
-    return name.rpartition(".")[2].strip('"`[]').lower()

@@ -78,7 +78,7 @@ def _has_rows(connection: Connection, context: Any, write: WrittenTables) -> boo
     """
     reported = connection.__dict__.get(_ROW_REPORT)
     is_same = reported is not None and reported is context.invoked_statement
-    return is_same and len(write.tables) == 1
+    return is_same and len(write.tables) == 1 and write.verb != "with"
 
 
 def _get_isolation(connection: Connection) -> Any:

@@ -1,0 +1,32 @@
+"""Database servers that the tests of this folder share."""
+
+from __future__ import annotations
+
+import gc
+import os
+import tempfile
+import warnings
+
+import pytest
+
+from tests.integrations.generated_applications.databases import RUNNERS, find_program
+
+
+def run_server(kind, program, driver):
+    if not find_program(program):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {kind}")
+    pytest.importorskip(driver)
+    with tempfile.TemporaryDirectory() as folder, RUNNERS[kind](folder) as database:
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+            gc.collect()  # PyMySQL leaves a socket open if the server is not up yet.
+        yield database
+
+
+@pytest.fixture(scope="package")
+def postgresql():
+    yield from run_server("postgresql", "postgres", "psycopg")
+
+
+@pytest.fixture(scope="package")
+def mariadb():
+    yield from run_server("mariadb", "mariadbd", "pymysql")
