@@ -10,11 +10,12 @@ from typing import Any, Final, NamedTuple
 
 from meshcache.cache import Cache
 from meshcache.cli.invalidations import summarize_reports
+from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.codec.families import ADDED_TAGS, find_family
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
 from meshcache.hashing import key_hash, split_region, strip_variant
-from meshcache.integrations.orm.tables import EVERY_TABLE, TableRecord
+from meshcache.integrations.orm.tables import TableRecord
 from meshcache.memoized.aliases.equality import make_common
 from meshcache.memoized.scopes import split_scope
 from meshcache.nodes import Node

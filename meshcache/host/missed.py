@@ -4,6 +4,7 @@ With `MESHCACHE_DISABLE`, a process opens no store. So each of its writes leaves
 *mark* in the store's folder: the time, in a slot of a sparse file that a hash of the
 cache's name chooses. The next process that finds the store unused removes the earlier
 entries of those caches. It also removes those with tags, which may be built on them.
+A write to the database costs only the results that depend on tables.
 
 Each session has a mark of its own, in the second half of the file, so that a command
 beside a live site does not log all users out. Two marks that share a slot cost entries,
@@ -23,7 +24,7 @@ from typing import Final, cast
 from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import monotonic, time_ns, version_at
-from meshcache.codec.envelope import tags_of
+from meshcache.codec.envelope import EVERY_TABLE, tags_of
 from meshcache.config.runtime_dir import is_secure
 from meshcache.hashing import PARTITIONS, key_hash, list_caches, strip_variant
 from meshcache.logs import Logger
@@ -35,6 +36,7 @@ from meshcache.store.store import Store
 
 MARKS_FILE: Final = "missed"
 TAGS_MARK: Final = b"tags"
+TABLES_MARK: Final = b"tables"
 
 _SESSION_MARK: Final = b"session "
 _SLOTS: Final = 65_536
@@ -64,13 +66,19 @@ def _find_slot(mark: bytes) -> int:
     return first + xxh3_64_intdigest(mark) % _SLOTS
 
 
+_TABLES_SLOT: Final = _find_slot(TABLES_MARK)
+
+
 def write_marks(path: Path, marks: Iterable[bytes]) -> None:
     """Mark the store at *path*, which lacks the layout number, if there is one.
 
     Raises:
         OSError: the store exists, and cannot be marked.
     """
+    marks = {*marks}
     slots = set(map(_find_slot, marks))
+    if _TABLES_SLOT in map(_find_slot, marks - {TABLES_MARK}):
+        slots.add(_find_slot(TAGS_MARK))
     version = array("Q", [version_at(time_ns() + _MARGIN_NS)])
     for layout in (LAYOUT, *RELEASED_LAYOUTS):
         folder = path.with_name(f"{path.name}.{layout}")
@@ -96,7 +104,7 @@ def apply_marks(store: Store, folder: Path) -> None:
     if removed := _remove_marked(store, versions):
         _log.warning(
             "Removed %d entries of the store %s, because a process with "
-            "MESHCACHE_DISABLE has written to their caches or invalidated tags.",
+            "MESHCACHE_DISABLE has written to their caches, tags or tables.",
             removed,
             folder,
         )
@@ -106,12 +114,16 @@ def apply_marks(store: Store, folder: Path) -> None:
 def _remove_marked(store: Store, versions: array[int]) -> int:
     memories = (cast("mmap", header.obj) for header in store.headers)
     segments = [Entries(store.shared, memory) for memory in memories]
-    partitions, latest = pack(range(PARTITIONS)), max(versions)
+    partitions = pack(range(PARTITIONS))
+    for_tags = max(versions[:_TABLES_SLOT] + versions[_TABLES_SLOT + 1 :])
+    for_tables = max(versions)
     cursor = removed = 0
     while True:
         cursor, entries = store.walk(cursor, partitions, monotonic(), _STEP_BYTES)
         for key, value, version, _ in entries:
-            marked = latest if tags_of(value) else _find_latest(key, versions)
+            marked = _find_latest(key, versions)
+            if tags := tags_of(value):
+                marked = max(marked, for_tables if EVERY_TABLE in tags else for_tags)
             if version <= marked:
                 hashed = key_hash(key)
                 segments[hashed >> store.shift].remove(key, hashed)

@@ -42,6 +42,9 @@ class Monitor(Protocol):
     def has_work(self) -> bool:
         """Return whether the next `poll` has something to do."""
 
+    def finish(self) -> None:
+        """Do what must not be left undone when the node stops."""
+
     def describe(self) -> dict[str, list[str]]:
         """Return the names that differ from another worker's, by function."""
 

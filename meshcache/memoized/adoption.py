@@ -4,10 +4,10 @@ A process reads the function's *record of scopes* before its first hit, and adds
 what its own loads adopt. It then invalidates the record's tag, at whose mark the others
 read it again before they load. A lost record costs loads, but no wrong result.
 
-Two kinds of result were stored without anybody watching what they depend on: those from
-`set`, and those of 0.12. So whoever adds a scope to the record removes all results.
-That is not needed for a new function, nor for the language if 0.12 has it in its keys.
-The first result can then move to its right key (`operations.loads.moves`).
+The results that were loaded before an adoption are still right, since their loads have
+not read the new scope. So the record also has the *earlier* sets of scopes, and a miss
+looks under their keys. Nothing shows what a value from `set` depends on, so a function
+that has any loses all its results instead.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from meshcache.codec.values import MsgpackCodec
 from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable, SerializationError
 from meshcache.memoized.aliases.aliases import Aliases
-from meshcache.memoized.aliases.flags import SET_BY_HAND
 from meshcache.memoized.aliases.record import MAX_ATTEMPTS, Record
 from meshcache.memoized.scopes import Scope, Scopes, framework
 from meshcache.model import UNSET
@@ -34,14 +33,15 @@ from meshcache.operations.loads.single import (
 from meshcache.operations.reads import read_located
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
-from meshcache.runtime.loading.chain import ActiveLoad, record_scope, skip_store
+from meshcache.runtime.loading.chain import ActiveLoad, skip_store
 from meshcache.runtime.loading.scopes import ScopeValue, has_scope_readers
 from meshcache.runtime.runtime import Runtime
 
 Result = TypeVar("Result")
 
 MAX_EARLIER_MISSES: Final = 256
-"""After so many misses in a row, a process no longer looks under the keys of 0.12."""
+"""After so many misses in a row, a process no longer looks under earlier keys."""
+MAX_EARLIER_SETS: Final = 4
 
 _codec: Final = MsgpackCodec()
 
@@ -59,11 +59,12 @@ class Adoption:
         self._tag_version = 0
         self._shared: tuple[str, ...] = ()
         self._is_recorded = False
+        self._earlier: list[list[str]] = []
         self._earlier_misses = 0
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to this process's node."""
-        state = vars(self) | {"_node_id": b"", "_shared": ()}
+        state = vars(self) | {"_node_id": b"", "_shared": (), "_earlier": []}
         return {name: value for name, value in state.items() if name != "_record"}
 
     @property
@@ -103,17 +104,14 @@ class Adoption:
     def prepare_set(self, runtime: Runtime | None) -> Steps[None]:
         """Find the scopes for a value that the application has made itself.
 
-        Until the function has run, nothing shows whether it reads the language or the
-        time zone. They then count unless they are the site's own.
+        It counts as having read each scope of the framework that its caller has set.
         """
         if runtime is None or not self.is_needed:
             return
         yield from self.share(runtime)
-        if not self._is_recorded:
-            readers = framework.observed
-            self.scopes.adopt(r.name for r in readers if r.read_value() not in r.usual)
-            if self.has_news:
-                yield from self.share(runtime)
+        self.scopes.adopt(each.name for each in framework.observed if each.is_chosen())
+        if self.has_news:
+            yield from self.share(runtime)
 
     def share(self, runtime: Runtime | None) -> Steps[bool]:
         """Merge the adopted scopes with the record's; return whether it had more."""
@@ -121,96 +119,75 @@ class Adoption:
             return False
         scopes, before = self.scopes, self.scopes.adopted
         if self._node_id != runtime.me.node_id:
-            self._is_recorded, self._earlier_misses = False, 0
-            if framework.read_earlier is not None:
-                yield from self.aliases.synchronize(runtime)
+            self._is_recorded = False
         tag_version = runtime.store.shared.tag_version
-        added = yield from self._merge_record(runtime)
+        added, has_set_results = yield from self._merge_record(runtime)
         is_first = not added.issubset(self._shared)
         self._node_id, self._shared = runtime.me.node_id, scopes.adopted
         self._tag_version = tag_version
         runtime.dependencies.add_scopes(self.region.name, scopes.list_names())
-        if is_first and (yield from self._may_have_unwatched_results(runtime, added)):
+        if is_first and has_set_results:
             with suppress(PeerUnavailable):  # The engine keeps trying.
                 yield from clear(self.region, runtime)
         if is_first:
             yield from self._record.announce(runtime)
         return scopes.adopted != before
 
-    def _may_have_unwatched_results(
-        self, runtime: Runtime, added: set[str]
-    ) -> Steps[bool]:
-        """Return whether a result may depend on an *added* scope that its key lacks."""
-        is_scoped = bool(self.scopes.declared or framework.tenant)
-        if (yield from self.aliases.is_new(runtime, is_scoped=is_scoped)):
-            return False
-        read = framework.read_earlier
-        if read is None or self.scopes.declared or added != {read(UNSET)[0].name}:
-            return True
-        usage = yield from self.aliases.synchronize(runtime)
-        if usage is None or usage.is_full:
-            return True
-        return SET_BY_HAND in usage.flags or not usage.has_earlier_scopes
-
-    def _merge_record(self, runtime: Runtime) -> Steps[set[str]]:
-        """Return the names that this process has added to the record."""
+    def _merge_record(self, runtime: Runtime) -> Steps[tuple[set[str], bool]]:
+        """Return the names that it has added, and whether `set` was used before."""
         for _ in range(MAX_ATTEMPTS):
             if (found := (yield from self._record.read(runtime))) is None:
                 break
             data, version = found
-            stored = _decode_names(data)
+            stored, earlier = _decode_record(data)
             self.scopes.adopt(stored)
-            names = self.scopes.adopted
-            if stored.issuperset(names) and (data or not self.has_loaded):
-                self._is_recorded = bool(data)
-                return set()
-            data = _codec.encode(sorted(stored.union(names)))
+            added = {*self.scopes.adopted} - stored
+            if not added and (data or not self.has_loaded):
+                self._accept_record(earlier, is_recorded=bool(data))
+                return added, False
+            has_set = bool(added) and (yield from self.aliases.has_set_results(runtime))
+            if has_set:
+                earlier = []
+            elif data:
+                earlier = [*earlier, sorted(stored)][:MAX_EARLIER_SETS]
+            data = _codec.encode([*sorted(stored | added), *earlier])
             if is_written := (yield from self._record.write(runtime, data, version)):
-                self._is_recorded = True
-                return {*names} - stored
+                self._accept_record(earlier, is_recorded=True)
+                return added, has_set
             if is_written is None:
                 break
         self._is_recorded |= self.has_loaded  # Or each miss would wait for that host.
-        return set()
+        return set(), False
+
+    def _accept_record(self, earlier: list[list[str]], *, is_recorded: bool) -> None:
+        self._is_recorded = is_recorded
+        if earlier != self._earlier:
+            self._earlier = earlier
+            self._earlier_misses = 0
 
     @cached_property
     def _record(self) -> Record:
         return Record("scopes", self.region)
 
-    # --- the results of 0.12 -----------------------------------------------------
+    # --- the results from before an adoption ---------------------------------------
 
-    def find_earlier_scope(self, runtime: Runtime, scope: Scope | None) -> Scope | None:
-        """Return the scope in which 0.12 may have stored a call, if that is another.
-
-        Under `LocaleMiddleware` it has put the language into the keys of all functions.
-        """
-        scopes, read = self.scopes, framework.read_earlier
-        if (
-            read is None
-            or scopes.declared
-            or scopes.is_for_everyone
-            or self._earlier_misses >= MAX_EARLIER_MISSES
-            or not self.aliases.get_usage(runtime).has_earlier_scopes
-        ):
-            return None
-        has_tenant = scope is not None and framework.tenant is not None
-        language, key = read(scope.values[0][1] if scope and has_tenant else UNSET)
-        if scopes.adopted not in {(), (language.name,)}:
-            return None
-        return Scope(key, ((language, language.read_value()),))
+    @property
+    def has_earlier_keys(self) -> bool:
+        """Whether a miss should do `read_earlier`."""
+        return bool(self._earlier) and self._earlier_misses < MAX_EARLIER_MISSES
 
     def read_earlier(
         self,
         region: Region,
         runtime: Runtime,
-        scope: Scope,
-        located: Mapping[Any, tuple[object, bytes]],
+        locate: Callable[[Collection[str]], Mapping[Any, tuple[object, bytes]]],
     ) -> Steps[dict[Any, Any]]:
-        """Return the fresh results under these keys of an earlier *scope*."""
-        found = yield from read_located(region, runtime, located)
+        """Return the fresh results under the keys of each earlier set of scopes."""
+        found: dict[Any, Any] = {}
+        for names in self._earlier:
+            missing = {n: keys for n, keys in locate(names).items() if n not in found}
+            found |= yield from read_located(region, runtime, missing)
         self._earlier_misses = 0 if found else self._earlier_misses + 1
-        if found:  # They may depend on the language.
-            record_scope(scope.values[0])
         return found
 
 
@@ -325,8 +302,10 @@ def guard_background_load(
     return aload if is_async else load
 
 
-def _decode_names(data: bytes) -> set[str]:
+def _decode_record(data: bytes) -> tuple[set[str], list[list[str]]]:
+    """Return the names of the adopted scopes, and the earlier sets of them."""
     with suppress(SerializationError):
-        if isinstance(names := _codec.decode(data), list):
-            return {name for name in names if isinstance(name, str)}
-    return set()
+        if isinstance(items := _codec.decode(data), list):
+            names = {each for each in items if isinstance(each, str)}
+            return names, [each for each in items if isinstance(each, list)]
+    return set(), []

@@ -1,7 +1,8 @@
-"""Notice a memoized function whose results are never stored.
+"""Notice a memoized function whose results keep going unstored.
 
 Some reasons are harmless for one call, such as an invalidation during its load. So they
-are reported only after several calls in a row, and never once the function has worked.
+are reported only after several calls in a row. Once the function has worked, they are
+reported if the unstored results have outnumbered the stored ones for long.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
 
 MIN_LENGTH: Final = 5
+MAX_EXCESS: Final = 20
+"""By how many the unstored results may outnumber the stored ones."""
 MIN_SILENCE: Final = 30.0
 """Seconds. A host that dies or restarts is replaced sooner, and is logged by itself."""
 
@@ -21,7 +24,11 @@ _log: Final = Logger("meshcache.values")
 
 @final
 class UnstoredStreak:
-    """Consecutive results that were not stored. Racing threads may lose a count."""
+    """Counts the results that were not stored. Racing threads may lose a count.
+
+    Attributes:
+        is_watching: whether it may still warn.
+    """
 
     def __init__(
         self, label: str, counters: ReadCounters, *, is_watching: bool
@@ -30,43 +37,63 @@ class UnstoredStreak:
         self._label = label
         self._counters = counters
         self._length = 0
+        self._excess = 0
+        self._has_worked = False
         self._last_sent = 0
         self._silent_since = NEVER
 
-    def extend(self, reason: str) -> None:
-        """Count a result that was not stored."""
-        self._length += 1
-        if self.is_watching and self._length >= MIN_LENGTH:
-            self.is_watching = False
-            counts = self._counters.as_dict()
-            if not any(counts[name] for name in ("near", "host", "peer")):
-                _log.warning(
-                    "the last %d results of %s were not cached, the latest because %s",
-                    MIN_LENGTH,
-                    self._label,
-                    reason,
-                )
+    def record_stored(self) -> None:
+        """Count a result that was stored."""
+        self._has_worked = True
+        self._excess = max(self._excess - 1, 0)
+        self._silent_since = NEVER
 
-    def extend_if_lasting(self, reason: str, now: float) -> None:
-        """Count a result that was not stored, unless the *reason* may soon pass."""
-        self._silent_since = min(self._silent_since, now)
-        if now >= self._silent_since + MIN_SILENCE:
-            self.extend(reason)
+    def extend(self, reason: str, *, is_usual: bool = False) -> None:
+        """Count an unstored result. One that *is_usual* counts only until one works."""
+        self._length += 1
+        self._excess += not is_usual
+        if not self.is_watching:
+            return
+        if self._length >= MIN_LENGTH and not self._has_worked:
+            counts = self._counters.as_dict()
+            self._has_worked = any(counts[name] for name in ("near", "host", "peer"))
+            if not self._has_worked:
+                self._warn(f"the last {MIN_LENGTH}", reason)
+        elif self._excess >= MAX_EXCESS:
+            self._warn("most of the recent", reason)
+
+    def _warn(self, which: str, reason: str) -> None:
+        self.is_watching = False
+        _log.warning(
+            "%s results of %s were not cached, the latest because %s",
+            which,
+            self._label,
+            reason,
+        )
+
+    def record_old_rows(self, reason: str) -> None:
+        """Count a result from a snapshot, as is usual in a process's first ones."""
+        self._excess += 1
+        if self.is_watching and self._excess >= MAX_EXCESS:
+            self._warn("most of the recent", reason)
 
     def record_unshared(self, now: float) -> None:
-        """Count a result that was loaded without a lease."""
-        self.extend_if_lasting(
-            "its key's host did not answer, or another caller was loading it; run "
-            "`meshcache doctor`",
-            now,
-        )
+        """Count a result that was loaded without a lease, unless that may soon pass."""
+        self._silent_since = min(self._silent_since, now)
+        if now >= self._silent_since + MIN_SILENCE:
+            self.extend(
+                "its key's host did not answer, or another caller was loading it; run "
+                "`meshcache doctor`"
+            )
 
     def record_sent(self, hashed: int) -> None:
         """Count a result for another host, which does not say whether it stored it."""
         self._silent_since = NEVER
+        self._excess = max(self._excess - 1, 0)
         if hashed != self._last_sent:
             self._last_sent, self._length = hashed, 0
         self.extend(
             "its key's host no longer had it at the next call; check its ttl=, what "
-            "invalidates it, and that host's max_bytes"
+            "invalidates it, and that host's max_bytes",
+            is_usual=True,
         )

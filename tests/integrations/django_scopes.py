@@ -7,7 +7,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
+from hashlib import sha256
 from itertools import product
+from multiprocessing import get_context
+from types import ModuleType
 from zoneinfo import ZoneInfo
 
 import django
@@ -25,6 +28,7 @@ from django.db import connection, connections
 from django.http import HttpResponse
 from django.middleware.locale import LocaleMiddleware
 from django.test import RequestFactory, override_settings
+from django.urls import path, reverse, set_script_prefix, set_urlconf
 from django.utils import timezone, translation
 
 import meshcache
@@ -111,9 +115,9 @@ def language_code_of_an_ignored_request_counts(folder):
 
 def all_results_vary_if_the_locals_cannot_be_found(folder):
     configure(folder)
-    from meshcache.integrations.backends import django_scope
+    from meshcache.integrations.backends import django_locals
 
-    django_scope._has_local = lambda _: False
+    django_locals._has_local = lambda _: False
     cached = memoize(name_day)
     for language in ("de", "fr", "de"):
         with translation.override(language):
@@ -133,16 +137,183 @@ def site_s_own_language_needs_no_broadcast(folder):
     assert before == count_broadcasts()
 
 
-def job_s_set_serves_all_visitors_unless_the_value_may_be_translated(folder):
+def call_in(language, function, *arguments):
+    with translation.override(language):
+        return function(*arguments)
+
+
+def job_s_set_serves_all_visitors(folder):
     configure(folder, MIDDLEWARE=[LOCALE])
-    rate, unknown = memoize(float), memoize(name_day)
-    rate()
-    with translation.override("de"):
-        rate.set(1.79)
-        unknown.set("Montag")
-        assert ("Montag", 1) == (unknown(), len(loads))
-    with translation.override("fr"):
-        assert (1.79, "lundi") == (rate(), unknown())
+    rate = memoize(float)
+    call_in("de", int)  # That leaves the default language active.
+
+    rate.set(1.79)
+
+    assert [1.79, 1.79] == [call_in(language, rate) for language in ("de", "fr")]
+
+
+def request_s_set_reaches_no_other_language(folder):
+    configure(folder, MIDDLEWARE=[LOCALE], LANGUAGE_CODE="en")
+    unused = memoize(name_day)
+    used = meshcache.memoize(name="used", identity="code")(lambda n: n and name_day())
+    assert 0 == used(0)
+    set_urlconf(settings.ROOT_URLCONF)  # As Django's handler does.
+
+    call_in("en", unused.set, "Mon")
+    call_in("de", used.set, "Mo", 1)
+
+    assert ["Mon", "Montag"] == [call_in(each, unused) for each in ("en", "de")]
+    assert ["Monday", "Mo"] == [call_in(each, used, 1) for each in ("en", "de")]
+
+
+class Row:
+    """Notes the language and the zone when it is fetched."""
+
+    def __init__(self):
+        self.text = name_day(), find_date()
+
+    def __cache_key__(self):
+        return 7
+
+
+def define_opaque_functions():
+    def read(row):
+        loads.append(1)
+        return row.text
+
+    def define(name, function, **options):
+        return meshcache.memoize(name=name, identity="code", **options)(function)
+
+    many = meshcache.memoize_many(name="many", identity="code")(
+        lambda rows: {row: read(row) for row in rows}
+    )
+    nested = define("nested", lambda _, rows: read(rows[0]))
+    return [
+        define("ignored", read, ignore="row"),
+        define("keyed", read, key=lambda _: 7),
+        define("argument", read),
+        define("method", lambda self: read(self)),  # noqa: PLW0108
+        lambda row: nested(1, (row,)),
+        lambda row: many([row])[row],
+    ]
+
+
+def check_opaque_functions():
+    functions = define_opaque_functions()
+    callers = [*product((settings.LANGUAGE_CODE, "de"), ("UTC", "Asia/Tokyo"))]
+    for (language, zone), function in product(3 * callers, functions):
+        with translation.override(language), timezone.override(ZoneInfo(zone)):
+            assert Row().text == function(Row()), (language, zone, function)
+    assert len(callers) * len(functions) == len(loads)
+
+
+def argument_outside_the_key_may_have_read_the_language_or_zone(folder):
+    configure(folder, MIDDLEWARE=[LOCALE], TIME_ZONE="UTC")
+    check_opaque_functions()
+
+
+def argument_may_have_read_a_language_that_own_middleware_sets(folder):
+    configure(folder, TIME_ZONE="UTC")
+    check_opaque_functions()
+
+
+def argument_outside_the_key_costs_a_site_with_one_language_nothing(folder):
+    configure(folder)
+    functions, before = define_opaque_functions(), None
+    for function in 2 * functions:
+        function(Row())
+        before = before or count_broadcasts()
+        call_in(settings.LANGUAGE_CODE, function, Row())
+    assert (len(functions), before) == (len(loads), count_broadcasts())
+
+
+def results_stay_when_one_call_reads_a_further_scope(folder):
+    configure(folder)
+
+    def answer(number):
+        loads.append(number)
+        return {-1: name_day, -2: find_date}.get(number, lambda: number)()
+
+    one = meshcache.memoize(name="one", identity="code")(answer)
+    many = meshcache.memoize_many(name="many", identity="code")(
+        lambda numbers: {number: answer(number) for number in numbers}
+    )
+    for function in one, lambda number: many([number])[number]:
+        loads.clear()
+        for number in 2 * [0, -1, 1, -2, 2]:
+            call_in("de", function, number)
+        with timezone.override(ZoneInfo("Asia/Tokyo")):
+            found = [call_in("de", function, number) for number in (0, 1, -1, -2)]
+            assert [0, 1, "Montag", find_date()] == found
+        assert [0, "lundi"] == [call_in("fr", function, n) for n in (0, -1)]
+        assert [0, 1, 2] == [number for number in loads if number >= 0]
+    one.invalidate(0), one.invalidate(1)
+    assert {meshcache.MISSING} == {call_in("de", one.peek, n) for n in (0, 1)}
+
+
+def value_from_set_goes_when_its_function_reads_a_further_scope(folder):
+    configure(folder)
+    day = meshcache.memoize(name="day", identity="code")(lambda n: n and name_day())
+    day(0)
+    day.set("Monday", 1)
+
+    assert ["Montag", "Montag"] == [call_in("de", day, number) for number in (2, 1)]
+
+
+def reversed_url_varies_with_the_urlconf_and_the_script_prefix(folder):
+    configure(folder)
+    sys.modules["staff"] = ModuleType("staff")
+    sys.modules["staff"].urlpatterns = [path("staff/", int, name="set_language")]
+
+    def link():
+        return reverse("set_language")
+
+    cached = memoize(link)
+    for urlconf, prefix in 2 * [*product((None, "staff"), ("/", "/shop/"))]:
+        set_urlconf(urlconf)
+        set_script_prefix(prefix)
+        assert link() == cached()
+    assert 4 == len(loads)
+
+
+def hash_key(key, prefix, version):
+    return sha256(f"{prefix}:{version}:{key}".encode()).hexdigest()
+
+
+def key_function_that_only_hashes_needs_no_thread(folder):
+    configure(folder, hash_key)
+    is_done = threading.Event()
+
+    @meshcache.memoize(name="rate", identity="code")
+    async def rate():
+        return 1.79
+
+    async def use_beside_a_query():
+        query = asyncio.create_task(sync_to_async(is_done.wait)(20))
+        await asyncio.sleep(0)
+        await cache.aset("rate", await rate())
+        assert 1.79 == await cache.aget("rate") == await rate()
+        is_done.set()
+        assert await query
+
+    asyncio.run(use_beside_a_query())
+    assert 1 == rate.cache_info().hits
+
+
+def forked_child_finds_its_tenant_after_its_parent_has(folder):
+    configure(folder, make_key)
+
+    @meshcache.memoize(name="rate", identity="code")
+    async def rate():
+        return 1.79
+
+    asyncio.run(rate())
+    child = get_context("fork").Process(target=lambda: asyncio.run(rate()))
+    child.start()
+    child.join(30)
+    code = child.exitcode
+    child.kill()
+    assert 0 == code
 
 
 def own_scope_adds_to_the_tenant_and_the_language(folder):
@@ -742,5 +913,5 @@ def key_function_may_call_a_memoized_function(folder):
 
 
 if __name__ == "__main__":
-    with isolated(), tempfile.TemporaryDirectory() as path:
-        globals()[sys.argv[1]](path)
+    with isolated(), tempfile.TemporaryDirectory() as place:
+        globals()[sys.argv[1]](place)

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from asgiref.sync import AsyncToSync, SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
+from meshcache.forks import call_after_fork
 from meshcache.interrupts import is_interrupt
 from meshcache.runtime.loading.scopes import Unreadable
 
@@ -22,6 +23,14 @@ _MAX_SAMPLES: Final = 256
 
 _samples_without_tenant: Final[set[Hashable]] = set()
 """Keys that a thread makes if it has no tenant, and not otherwise."""
+
+
+def _replace_shared_thread() -> None:
+    """Keep a forked child from waiting for the thread that `call_in_thread` began."""
+    SyncToAsync.single_thread_executor = ThreadPoolExecutor(max_workers=1)
+
+
+call_after_fork(_replace_shared_thread)
 
 
 async def call_in_thread(function: Callable[..., Result], *args: Any) -> Result:

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.errors import ConfigError
 from meshcache.memoized.aliases.aliases import Aliases
-from meshcache.memoized.aliases.flags import SET_BY_HAND
 from meshcache.memoized.aliases.ids import encode_other_spellings
 from meshcache.memoized.calls import has_object_arguments
 from meshcache.memoized.function import RegionHandles
@@ -60,8 +59,7 @@ class WatchedFunction:
 
     def may_have_set_results(self, runtime: Runtime) -> Steps[bool]:
         """Return False if its record shows that it has no result from `set`."""
-        usage = yield from self._handles._aliases.synchronize(runtime)
-        return usage is None or usage.is_full or SET_BY_HAND in usage.flags
+        return self._handles._aliases.has_set_results(runtime)
 
     async def prepare(self, calls: Iterable[tuple[Any, ...]]) -> None:
         """Compute the identity that `add_calls` needs, off the event loop."""

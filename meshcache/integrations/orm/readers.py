@@ -10,11 +10,14 @@ invalidation since. Otherwise the result is not stored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import chain, islice
 from typing import Final, NamedTuple, final
 
+from meshcache.codec.envelope import EVERY_TABLE
+from meshcache.forks import call_after_fork
 from meshcache.integrations.orm.tables import (
-    EVERY_TABLE,
+    ANY_FUNCTION,
     Reading,
     TableRecord,
     Use,
@@ -24,11 +27,15 @@ from meshcache.integrations.orm.tables import (
     records,
 )
 from meshcache.lifecycle import default
+from meshcache.lifecycle.servers.workers import is_preloading
 from meshcache.operations.readers import OLD_ROWS, node_preparations, readers
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
 from meshcache.runtime.loading.chain import ActiveLoad, draw_serial, iter_loads
 from meshcache.runtime.runtime import Runtime
+
+MAX_LISTED: Final = 4096
+"""The readings that a process records before their functions are called."""
 
 
 class Snapshot(NamedTuple):
@@ -55,11 +62,57 @@ def take_snapshot() -> Snapshot:
     return Snapshot(draw_serial(), nodes)
 
 
+_unprepared: Final[set[TableRecord]] = set()
+"""The records with readers that this process has not tried to write for a snapshot."""
+
+
+def has_unprepared_records() -> bool:
+    """Return whether `prepare_records` should precede a snapshot."""
+    return bool(_unprepared)
+
+
+def prepare_records() -> Iterator[tuple[Runtime, Steps[bool]]]:
+    """Yield the steps that write each record once, even if they must start its node.
+
+    A snapshot can be judged only by a record that this process had written by then. A
+    server's master leaves that to its workers.
+    """
+    if is_preloading():
+        return
+    for source in _unprepared.copy():
+        _unprepared.discard(source)
+        runtime = source.attach()
+        if runtime and (
+            source.written is None or source.written.runtime is not runtime
+        ):
+            yield runtime, source.add(runtime, _list_listed(source))
+
+
+def _list_listed(source: TableRecord) -> list[Reading]:
+    """Return what the functions of a node list, so that one write serves them all."""
+    own = (each for each in _list_readers() if each.source is source)
+    return [*islice(chain.from_iterable(r.describe_listed() for r in own), MAX_LISTED)]
+
+
+def _list_readers() -> list[TableReader]:
+    return [each for each in [*readers.values()] if isinstance(each, TableReader)]
+
+
+def forget_preparations() -> None:
+    """Have `prepare_records` write the records again, as a new process does."""
+    _unprepared.clear()
+    _unprepared.update({each.source for each in _list_readers()} & {*records.values()})
+
+
+call_after_fork(forget_preparations)
+
+
 @final
 class TableReader:
     """A function with `depends_on`; see `Reader`. Thread-safe.
 
     Attributes:
+        source: the record of its node.
         listings: each returns the tables that one `depends_on` lists, and their use.
         links: each returns the many-to-many tables of those, with their listed ends.
         models: each returns the names of the models that one lists, for `explain`.
@@ -69,12 +122,13 @@ class TableReader:
     def __init__(self, region: Region) -> None:
         self._region = region
         self.name: Final = region.name
-        self._source = open_record(region.node_source, region)
+        self.source: Final = open_record(region.node_source, region)
         self.listings: list[Callable[[], Mapping[str, Use]]] = []
         self.links: list[Callable[[], Iterable[tuple[str, str]]]] = []
         self.models: list[Callable[[], Iterable[str]]] = []
         self.is_followed = True
-        node_preparations[region.node_source] = self._source.complete_once
+        node_preparations[region.node_source] = self.source.complete_once
+        _unprepared.add(self.source)
 
     def list_models(self) -> list[str]:
         """See `Reader`."""
@@ -83,21 +137,42 @@ class TableReader:
     def _describe(self, table: str) -> Reading:
         uses = {listing().get(table) for listing in self.listings} - {None}
         use = Use.ROWS if uses == {Use.ROWS} else Use.TABLE
-        return Reading(table, self._region.name, use)
+        # Only for these does a writer ask which function has read the table.
+        is_link = any(table == link for each in self.links for link, _ in each())
+        is_named = use is Use.ROWS or is_link
+        return Reading(table, self.name if is_named else ANY_FUNCTION, use)
 
-    def _list_listed(self) -> set[str]:
-        return {table for listing in self.listings for table in listing()}
+    def describe_listed(self) -> list[Reading]:
+        """Return the readings of the tables that it lists."""
+        tables = {table for listing in self.listings for table in listing()}
+        return [*map(self._describe, tables)]
 
     def attach(self) -> Runtime | None:
         """Return the runtime of its node."""
-        return self._source.attach()
+        return self.source.attach()
 
     def prepare(self, runtime: Runtime) -> Steps[bool]:
         """Add the listed tables to the record, and return whether that has succeeded.
 
         This comes before the lease, because completing a record ends all loads.
         """
-        return self._source.add(runtime, [*map(self._describe, self._list_listed())])
+        source, readings = self.source, self.describe_listed()
+        if source.has_added(runtime, readings, source.get_near_copy()):
+            return True
+        _unprepared.discard(source)
+        if source.written is None:
+            readings += _list_listed(source)
+        return (yield from source.add(runtime, readings))
+
+    def record_set(self, runtime: Runtime) -> Steps[Collection[int] | None]:
+        """See `Reader`. The value may have been made from the links of its rows too."""
+        links = {link for listing in self.links for link, _ in listing()}
+        readings = [*self.describe_listed(), *map(self._describe, links)]
+        if not readings:
+            return ()
+        if not (yield from self.source.add(runtime, readings)):
+            return None
+        return {EVERY_TABLE, *(tag for each in readings for tag in _list_tags(each))}
 
     def begin(self, load: ActiveLoad) -> Steps[None] | None:
         """Do `record` for the listed tables, which the load's queries may not show."""
@@ -105,8 +180,7 @@ class TableReader:
         load.tag_hashes.add(EVERY_TABLE)
         if not self.is_followed:
             load.keep_private(_UNFOLLOWED)
-        readings = [*map(self._describe, self._list_listed())]
-        return self._require(load, (), readings, ())
+        return self._require(load, (), self.describe_listed(), ())
 
     def end(self, load: ActiveLoad) -> Steps[None] | None:
         """Do `record` for the many-to-many tables of rows that *load* has not queried.
@@ -121,7 +195,7 @@ class TableReader:
         self, load: ActiveLoad, tables: Collection[str], snapshot: Snapshot | None
     ) -> Steps[None] | None:
         """Note that *load* is about to read *tables*; return what it must wait for."""
-        source = self._source
+        source = self.source
         readings = [self._describe(each) for each in tables if each not in load.tables]
         load.tables.update(tables)
         witnesses = []
@@ -141,7 +215,7 @@ class TableReader:
         witnesses: Iterable[Reading],
     ) -> Steps[None] | None:
         """Give *load* the tags of *readings*, and have the record list all of them."""
-        source = self._source
+        source = self.source
         for reading in readings:
             load.tag_hashes.update(_list_tags(reading))
         readings = [*readings, *witnesses]
@@ -156,7 +230,7 @@ class TableReader:
         # Until they are added, another task of the load must not take them for done.
         load.tables.difference_update(tables)
         runtime = self.attach()
-        if runtime is not None and (yield from self._source.add(runtime, readings)):
+        if runtime is not None and (yield from self.source.add(runtime, readings)):
             load.tables.update(tables)
         else:
             load.keep_private(_UNRECORDED)

@@ -2,7 +2,7 @@
 
 Such a result has a tag of the table (`readers`). To invalidate a tag takes a message to
 every host, and most writes are to tables that no load reads. So one entry of the cache,
-the *record*, lists which functions have read which tables. Processes keep near copies.
+the *record*, lists the tables that loads have read. Processes keep near copies.
 
     1. A load adds its table to the record, and then runs its query.
     2. A writer commits, and then invalidates the recorded tags of its tables.
@@ -26,22 +26,24 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple, final
 
-from meshcache.codec.envelope import tag_hash
+from meshcache.codec.envelope import EVERY_TABLE, tag_hash
 from meshcache.config.config import disabled
 from meshcache.errors import ConfigError, MeshCacheError, PeerUnavailable
+from meshcache.host.missed import TABLES_MARK
 from meshcache.lifecycle import default
 from meshcache.lifecycle.lifecycle import Lifecycle, NodeState
+from meshcache.lifecycle.stores import record_missed_writes
 from meshcache.logs import Logger
 from meshcache.model import MISSING
 from meshcache.operations.invalidations import abandon_hashes, invalidate_hashes
-from meshcache.operations.readers import record_checks
+from meshcache.operations.readers import late_checks, record_checks
 from meshcache.operations.reads import look_up, near_value
 from meshcache.operations.region import NodeSource, Region, open_internal_region
 from meshcache.operations.remote.reads import read_one
-from meshcache.operations.steps import Steps
+from meshcache.operations.steps import Steps, limit_waits
 from meshcache.operations.writes import write
 from meshcache.results import UNANSWERED, Unreached
 from meshcache.runtime.loading.held import ANY_TABLE
@@ -54,6 +56,8 @@ MAX_ATTEMPTS: Final = 8
 """Attempts to change the record while other processes do."""
 MAX_RECORD_BYTES: Final = 512 * 1024
 """A larger record is replaced, which also removes the functions of earlier releases."""
+MAX_GLANCE: Final = 0.02
+"""Seconds for which a commit waits for a record that was empty so far."""
 
 _KEY: Final = "tables"
 _log: Final = Logger("meshcache.integrations")
@@ -65,7 +69,8 @@ def make_tag(table: str, purpose: str) -> int:
     return tag_hash("\0tables", f"{table}\0{purpose}")
 
 
-EVERY_TABLE: Final = make_tag(ANY_TABLE, "table")
+ANY_FUNCTION: Final = "*"
+"""Stands for all functions with `depends_on` whose names no writer needs."""
 
 
 class Use(StrEnum):
@@ -82,7 +87,7 @@ class Use(StrEnum):
 
 
 class Reading(NamedTuple):
-    """One line of the record. *function* is the name of its region, if known."""
+    """One line of the record. *function* is a region, or empty without `depends_on`."""
 
     table: str
     function: str
@@ -178,6 +183,7 @@ class TableRecord:
         self._completed_for = b""
         self.written: Written | None = None
         self._trusted: Record | None = None
+        self._was_empty = False
 
     def attach(self) -> Runtime | None:
         """Return the node's runtime. A commit must not fail for want of one."""
@@ -187,12 +193,18 @@ class TableRecord:
             _log.warn_once("changes of tables are not invalidated: %s", str(error))
             return None
 
-    def has_absent_node(self) -> bool:
-        """Return whether a write must mark a disabled node, or report a stopped one."""
+    def mark_if_disabled(self) -> bool:
+        """Return whether caching is off, and if so tell the host's store of a write."""
         with suppress(ConfigError):
-            state = self.region.node.state
-            is_due = self.is_needed or state is NodeState.DISABLED
-            return is_due and state is not NodeState.NEW
+            if (node := self.region.node).state is NodeState.DISABLED:
+                record_missed_writes(node.config, [TABLES_MARK])
+                return True
+        return False
+
+    def has_stopped_node(self) -> bool:
+        """Return whether a write must report that its node has stopped."""
+        with suppress(ConfigError):
+            return self.is_needed and self.region.node.state is not NodeState.NEW
         return False
 
     def get_near_copy(self) -> Record | None:
@@ -215,6 +227,7 @@ class TableRecord:
         if not (record.is_complete and record.changes >= self._list_own_changes()):
             return False
         self._trusted = record
+        self._was_empty = not record.readings
         return True
 
     def has_added(
@@ -259,6 +272,33 @@ class TableRecord:
         record = yield from self.look_up(runtime)
         return record or (yield from self._extend(runtime, ()))
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether nothing has shown this process that any load reads tables."""
+        return self._was_empty and not self.is_needed
+
+    def glance(self, runtime: Runtime) -> Steps[Record | None]:
+        """Return a record that `is_unused`, unless that takes a wait.
+
+        The monitor then reads it, and makes up for the commits that went without it.
+        """
+        record = self.get_near_copy()
+        if record is None and runtime not in late_checks:
+            record = yield from limit_waits(self.look_up(runtime), MAX_GLANCE)
+        if record is None:
+            late_checks[runtime] = partial(self._catch_up, runtime)
+        return record
+
+    def _catch_up(self, runtime: Runtime) -> Steps[None]:
+        started_for = late_checks.get(runtime)
+        record = yield from self.read(runtime)
+        if record is not None and late_checks.pop(runtime, None) is not started_for:
+            record = yield from self.read(runtime)  # A further commit has gone without.
+        if record is None:
+            late_checks[runtime] = partial(self._catch_up, runtime)
+        elif record.readings:
+            abandon_hashes(runtime, [EVERY_TABLE])
+
     def look_up(self, runtime: Runtime) -> Steps[Record | None]:
         """Return the record if it is complete, without changing it."""
         if (record := self.get_near_copy()) is not None:
@@ -302,6 +342,7 @@ class TableRecord:
             if result.status is Status.HIT and new.is_complete:
                 self.written = Written(runtime, new)
                 self._trusted = None
+                self._was_empty = not new.readings
                 return new
             if result.status is Status.HIT:
                 sender = self.sender if self.is_needed else self.region
@@ -411,13 +452,16 @@ class TableWrite:
         """Narrow `tags` to those in the record. This must precede all invalidations."""
         source, runtime = self._source, self._runtime
         if runtime is None:
-            if not source.has_absent_node():
+            if source.mark_if_disabled() or not source.has_stopped_node():
                 self.tags = set()
             return
-        self.record = record = yield from source.read(runtime)
+        is_unused = source.is_unused
+        read = source.glance if is_unused else source.read
+        self.record = record = yield from read(runtime)
         if record is None:
             if not source.is_needed:  # The project may have no reason to wait.
-                abandon_hashes(runtime, [*self.tags])
+                if not is_unused:
+                    abandon_hashes(runtime, [*self.tags])
                 self.tags = set()
             return
         for table in self._tables:

@@ -45,6 +45,7 @@ class ScopeReader:
         in_thread: calls a function for a task, in the thread that has the value.
 
     Attributes:
+        is_chosen: returns whether the caller has set a value, if a framework tells.
         read_value: returns that value as `simplify_value` does, or `Unreadable`. It
             raises `KeyRefused` for a value without a stable encoding.
     """
@@ -53,6 +54,7 @@ class ScopeReader:
         "__weakref__",
         "_namesakes",
         "in_thread",
+        "is_chosen",
         "name",
         "read",
         "read_value",
@@ -70,6 +72,7 @@ class ScopeReader:
         self.read: Final = read
         self.read_value: Callable[[], object] = partial(_read_value, read)
         self.usual = usual
+        self.is_chosen: Callable[[], bool] = bool
         self.in_thread: Final = in_thread
         self._namesakes = find_namesakes(name)
         self._namesakes.add(ref(self, self._namesakes.discard))

@@ -9,16 +9,18 @@ from typing import Final
 
 import pytest
 
-from meshcache import MISSING
+from meshcache import MISSING, Node
+from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.integrations.orm import tables
 from meshcache.integrations.orm.changes import Transaction, record_tables
 from meshcache.integrations.orm.dependencies import Dependency, Schema
 from meshcache.integrations.orm.readers import take_snapshot
 from meshcache.integrations.orm.sql.statements import Effect, WrittenTables
 from meshcache.memoized.monitor import FunctionMonitor
-from meshcache.operations.readers import readers
+from meshcache.operations.readers import late_checks, readers
 from meshcache.operations.steps import run
 from meshcache.operations.writes import delete_many, write_one
+from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import Change, Verb
 from meshcache.wire.requests import INVALIDATE, WRITE
@@ -226,3 +228,60 @@ def test_a_writer_that_gets_no_record_invalidates_its_tables(node, read, monkeyp
     write("tea")
 
     assert (MISSING, "cup") == (read.peek("tea"), read.peek("cup"))
+
+
+def test_the_record_does_not_grow_with_functions_that_read_known_tables(node, read):
+    read("tea")
+    before = tables.records[node].written.record.encode()
+    other = node.cache("shop").memoize(name="other")(read.uncached)
+    dependency = Dependency(other, (), None)
+    dependency.record_tables(lambda: SCHEMA)
+    try:
+        assert "tea" == other("tea") == other.peek("tea")
+        assert before == tables.records[node].written.record.encode()
+        write("tea")
+        assert MISSING is other.peek("tea")
+    finally:
+        del readers[dependency.function.region.identity]
+
+
+def test_a_writer_without_depends_on_makes_up_for_a_record_that_was_late(
+    node, read, monkeypatch, until
+):
+    def never_answer(*_):
+        while True:
+            yield 0.001
+
+    unasked = tables.TableRecord(node)
+    runtime = unasked.attach()
+    run(runtime, unasked.read(runtime))
+    read("tea")
+    with monkeypatch.context() as patch:
+        patch.setattr(unasked, "get_near_copy", lambda: None)
+        patch.setattr(unasked, "look_up", never_answer)
+        patch.setattr(unasked, "read", lambda _: iter(()))
+        commit = tables.TableWrite(unasked, runtime, {"tea": ()})
+        run(runtime, commit.consult())
+        assert (set(), "tea") == (commit.tags, read.peek("tea"))
+
+    until(lambda: MISSING is read.peek("tea") and not late_checks)
+
+
+def test_a_disabled_commit_costs_a_lingering_store_only_results_with_tables(
+    tmp_path, monkeypatch
+):
+    settings = {"cluster": "shop", "runtime_dir": tmp_path, "linger": 600}
+    with Node(**settings) as node:
+        cache = node.cache("shop")
+        cache.set("tagged", 1, tags="tea")
+        cache.get_or_load("queried", lambda: inherit_tags([EVERY_TABLE]) or 1)
+    with monkeypatch.context() as patch:
+        patch.setenv("MESHCACHE_DISABLE", "yes")
+        commit = tables.TableWrite(
+            tables.TableRecord(Node(**settings)), None, {"t": ()}
+        )
+        run(None, commit.consult())
+
+    with Node(**settings) as node:
+        assert {"tagged": 1} == node.cache("shop").get_many(["tagged", "queried"])
+    assert not commit.tags

@@ -17,11 +17,17 @@ from typing import Any, Final, Protocol, final
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
-from meshcache.integrations.orm.changes import Transaction, record_tables
+from meshcache.integrations.orm.changes import (
+    Transaction,
+    list_preparations,
+    may_wait_for_rows,
+    record_tables,
+)
 from meshcache.integrations.orm.dependencies import iter_subclasses
+from meshcache.integrations.orm.django.cursors import finish_write
 from meshcache.integrations.orm.django.schema import get_schema
 from meshcache.integrations.orm.hooks import Hook, Method, install_hooks
-from meshcache.integrations.orm.readers import Snapshot
+from meshcache.integrations.orm.readers import has_unprepared_records
 from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
     Effect,
@@ -34,6 +40,7 @@ from meshcache.integrations.orm.sql.statements import (
     render_sql,
 )
 from meshcache.operations.commits import track_writer
+from meshcache.operations.loads.row_locks import report_row_locks
 from meshcache.runtime.loading.chain import get_load
 
 _STATE: Final = "_meshcache"
@@ -103,37 +110,38 @@ class Tracker:
         if get_load() is not None:
             self._record_read(text, statement)
         if is_open and transaction.snapshot is None:
+            if has_unprepared_records() and self._keeps_snapshot():
+                for write in list_preparations():
+                    write()
             transaction.note_query(effect, self._connection.vendor)
 
     def _record_read(self, text: str, statement: Statement) -> None:
-        names, snapshot = (
-            parse_read(text, self._connection.vendor),
-            self._find_snapshot(),
-        )
+        vendor = self._connection.vendor
+        names = parse_read(text, vendor)
+        snapshot = self.transaction.snapshot
+        if snapshot is not None and not self._keeps_snapshot():
+            snapshot = None
+        if may_wait_for_rows(statement, vendor):
+            report_row_locks()
         write = record_tables(names, snapshot, is_writer=self.transaction.has_writes)
         if write is not None:
             write()
         self.transaction.record_read(get_schema().confirm(names, statement))
 
-    def _find_snapshot(self) -> Snapshot | None:
-        """Return the transaction's snapshot, if the database keeps one."""
-        connection, transaction = self._connection, self.transaction
-        if transaction.snapshot is None:
-            return None
+    def _keeps_snapshot(self) -> bool:
+        """Return whether the transaction goes on seeing the rows of its first query."""
+        connection = self._connection
         if connection.vendor == "sqlite":  # A writer has the newest rows.
-            is_kept = not transaction.has_writes and is_in_wal_mode(
-                connection.connection
-            )
-        else:
-            level = getattr(connection, "isolation_level", None)
-            options = connection.settings_dict.get("OPTIONS", {})
-            is_kept = (
-                self._has_set_snapshot
-                or keeps_snapshot(level)
-                or keeps_snapshot([options.get("options"), options.get("init_command")])
-                or (level is None and connection.vendor == "mysql")
-            )
-        return transaction.snapshot if is_kept else None
+            is_writer = self.transaction.has_writes
+            return not is_writer and is_in_wal_mode(connection.connection)
+        level = getattr(connection, "isolation_level", None)
+        options = connection.settings_dict.get("OPTIONS", {})
+        return (
+            self._has_set_snapshot
+            or keeps_snapshot(level)
+            or keeps_snapshot([options.get("options"), options.get("init_command")])
+            or (level is None and connection.vendor == "mysql")
+        )
 
     def _follow_test(self, text: str, effect: Effect) -> None:
         """Invalidate again what a `TestCase` rolls back."""
@@ -239,6 +247,7 @@ def _wrap_execute(execute: Method) -> Method:
             result = execute(cursor, sql, params, many, executor)
             if write is not None and ";" not in text and not many:
                 count = _count_rows(write, cursor.cursor)
+            result = finish_write(cursor, result) if write else result
         except BaseException:
             tracker.transaction.lose_writes()
             raise

@@ -87,6 +87,7 @@ class Effect(Enum):
     """It gets no rows from any table."""
     READ = auto()
     LOCK = auto()
+    TABLE_LOCK = auto()
     ROLLBACK = auto()
     UNKNOWN = auto()
     """It may write, as a procedure does."""
@@ -271,7 +272,7 @@ def _find_effect(tokens: Tokens, calls: set[str], dialect: str) -> Effect:
     if keyword in _CONTROLS:
         return Effect.CONTROL
     if keyword == "lock":
-        return Effect.LOCK
+        return Effect.TABLE_LOCK
     keys = [token.key for token in tokens]
     if keyword not in _QUERIES or "into" in keys:
         return Effect.UNKNOWN

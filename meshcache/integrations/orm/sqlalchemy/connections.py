@@ -15,10 +15,24 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, util
+from sqlalchemy.engine.cursor import (
+    CursorFetchStrategy,
+    FullyBufferedCursorFetchStrategy,
+)
 
-from meshcache.integrations.orm.changes import Transaction, record_tables
+from meshcache.integrations.orm.changes import (
+    Transaction,
+    list_preparations,
+    may_wait_for_rows,
+    record_tables,
+)
 from meshcache.integrations.orm.hooks import Hook, Method
-from meshcache.integrations.orm.readers import Snapshot, take_snapshot
+from meshcache.integrations.orm.invalidations import BatchedWrite
+from meshcache.integrations.orm.readers import (
+    Snapshot,
+    has_unprepared_records,
+    take_snapshot,
+)
 from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
     Effect,
@@ -32,6 +46,7 @@ from meshcache.integrations.orm.sql.statements import (
 )
 from meshcache.integrations.orm.sqlalchemy.schema import get_schema
 from meshcache.operations.commits import track_writer
+from meshcache.operations.loads.row_locks import report_row_locks
 from meshcache.runtime.loading.chain import get_load
 
 STATE: Final = "_meshcache"
@@ -103,8 +118,12 @@ def record_load(
     tables: Collection[str], snapshot: Snapshot | None, *, is_writer: bool = False
 ) -> None:
     """Do `record_tables`, without blocking an event loop."""
-    if (write := record_tables(tables, snapshot, is_writer=is_writer)) is None:
-        return
+    if (write := record_tables(tables, snapshot, is_writer=is_writer)) is not None:
+        run_write(write)
+
+
+def run_write(write: BatchedWrite) -> None:
+    """Run *write* without blocking an event loop."""
     if _is_in_greenlet():
         _await(write.arun())
     else:
@@ -127,19 +146,32 @@ def _wrap_execute(execute: Method) -> Method:
             is_single = False
             track_writer(transaction)
             if transaction.snapshot is None:
+                _prepare_snapshot(connection, transaction)
                 transaction.snapshot = take_snapshot()
         else:
             is_single = _begin_statement(connection, context, sql, statement)
         try:
-            return execute(connection, dialect, context, *args)
+            result = execute(connection, dialect, context, *args)
+            if is_single and statement.write and dialect.name == "sqlite":
+                _finish_write(result)
         except BaseException:
             transaction.lose_writes()
             raise
         finally:
             if is_single and statement.write is not None:
                 _commit_statement(statement.write)
+        return result
 
     return follow_statement
+
+
+def _finish_write(result: Any) -> None:
+    """Fetch the rows that a write returns, since SQLite commits only at the last."""
+    if type(result.cursor_strategy) is CursorFetchStrategy:
+        try:
+            result.cursor_strategy = FullyBufferedCursorFetchStrategy(result.cursor)
+        except BaseException as error:  # noqa: BLE001 - SQLAlchemy raises its own
+            result.cursor_strategy.handle_exception(result, result.cursor, error)
 
 
 def _render(sql: Any, cursor: Any) -> str:
@@ -164,6 +196,7 @@ def _begin_statement(
     if get_load() is not None:
         _record_read(connection, transaction, sql, statement)
     if transaction.snapshot is None:
+        _prepare_snapshot(connection, transaction)
         transaction.note_query(effect, connection.dialect.name)
     if write is not None and not is_single:
         has_rows = _has_rows(connection, context, write)
@@ -175,28 +208,36 @@ def _record_read(
     connection: Connection, transaction: Transaction, sql: str, statement: Statement
 ) -> None:
     names = parse_read(sql, connection.dialect.name)
-    snapshot = find_snapshot(connection, transaction)
+    snapshot = transaction.snapshot
+    if snapshot is not None and not _keeps_snapshot(connection, transaction):
+        snapshot = None
+    if may_wait_for_rows(statement, connection.dialect.name):
+        report_row_locks()
     record_load(names, snapshot, is_writer=transaction.has_writes)
     transaction.record_read(get_schema().confirm(names, statement))
     for check in session_checks:
         check(transaction, names)
 
 
-def find_snapshot(connection: Connection, transaction: Transaction) -> Snapshot | None:
-    """Return the transaction's snapshot, if the database keeps one."""
+def _prepare_snapshot(connection: Connection, transaction: Transaction) -> None:
+    if has_unprepared_records() and _keeps_snapshot(connection, transaction):
+        for write in list_preparations():
+            run_write(write)
+
+
+def _keeps_snapshot(connection: Connection, transaction: Transaction) -> bool:
+    """Return whether the transaction goes on seeing the rows of its first query."""
     dialect = connection.dialect
-    if transaction.snapshot is None or is_autocommit(connection):
-        return None
+    if is_autocommit(connection):
+        return False
     if dialect.name == "sqlite":  # A writer has the newest rows.
         pooled = connection.connection
         is_open = getattr(pooled.driver_connection, "in_transaction", True)
-        is_kept = is_open and not transaction.has_writes and is_in_wal_mode(pooled)
-    else:
-        # The dialect has no default until its own first queries have run.
-        default = getattr(dialect, "default_isolation_level", None)
-        level = _get_isolation(connection) or default
-        is_kept = keeps_snapshot(level) or _HAS_SET_SNAPSHOT in connection.info
-    return transaction.snapshot if is_kept else None
+        return is_open and not transaction.has_writes and is_in_wal_mode(pooled)
+    # The dialect has no default until its own first queries have run.
+    default = getattr(dialect, "default_isolation_level", None)
+    level = _get_isolation(connection) or default
+    return keeps_snapshot(level) or _HAS_SET_SNAPSHOT in connection.info
 
 
 def _commit_statement(write: WrittenTables) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 from sqlalchemy import ForeignKey, MetaData, Table, inspect
 from sqlalchemy.orm import Mapper
@@ -23,14 +23,14 @@ from meshcache.integrations.orm.sql.statements import normalize_table
 _CASCADING: Final = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
 
 dependencies: Final[list[Dependency]] = []
-_written_metadata: Final[WeakSet[MetaData]] = WeakSet()
-"""That of Core's statements, which no mapper may have."""
+_written_metadata: Final[WeakValueDictionary[int, MetaData]] = WeakValueDictionary()
+"""That of Core's statements, which no mapper may have, by its id."""
 
 
 def add_metadata(metadata: MetaData) -> None:
     """Have the schema include the tables of *metadata*."""
-    if metadata not in _written_metadata:
-        _written_metadata.add(metadata)
+    if id(metadata) not in _written_metadata:
+        _written_metadata[id(metadata)] = metadata
         get_schema.reset()
 
 
@@ -53,14 +53,22 @@ def list_related_tables(relationship: Any) -> set[str]:
 
 def list_mappers() -> list[Mapper[Any]]:
     """Return the mappers of all registries."""
-    return [mapper for registry in _all_registries() for mapper in registry.mappers]
+    return [mapper for each in _all_registries() for mapper in _list_own_mappers(each)]
+
+
+def _list_own_mappers(registry: Any) -> list[Mapper[Any]]:
+    """Return `registry.mappers`, which raises if another thread is defining a model."""
+    managers = (reference() for reference in registry._managers.keyrefs())  # noqa: SLF001
+    return [each.mapper for each in managers if each is not None and each.is_mapped]
 
 
 @LazyIndex
 def get_schema() -> Schema:
     """Return the schema of all known tables."""
     schema = Schema()
-    metadata = {*_written_metadata, *(each.metadata for each in _all_registries())}
+    # Other threads may add to it, and only `valuerefs` is atomic.
+    metadata = {*filter(None, (each() for each in _written_metadata.valuerefs()))}
+    metadata.update(each.metadata for each in _all_registries())
     for dependency in dependencies:
         for table in dependency.models:
             if isinstance(table, Table):
@@ -102,7 +110,8 @@ def _iter_link_tables(mapper: Mapper[Any]) -> Iterator[Any]:
             if relationship.secondary is not None:
                 yield from find_tables(relationship.secondary)
     own = {table.fullname for table in mapper.tables}
-    mapped = {table for each in mapper.registry.mappers for table in each.tables}
+    mappers = _list_own_mappers(mapper.registry)
+    mapped = {table for each in mappers for table in each.tables}
     for table in list(mapper.registry.metadata.tables.values()):
         targets = {key.target_fullname.rpartition(".")[0] for key in table.foreign_keys}
         if table not in mapped and len(table.foreign_keys) > 1 and targets & own:

@@ -7,22 +7,29 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from contextvars import ContextVar
+from operator import attrgetter
 from threading import get_ident
 from typing import Any, Final, final
 from weakref import ref
 
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
-from meshcache.integrations.orm.changes import Transaction
+from meshcache.codec.envelope import EVERY_TABLE
+from meshcache.integrations.orm.changes import Transaction, list_preparations
 from meshcache.integrations.orm.hooks import Hook, Method, call_after
-from meshcache.integrations.orm.readers import UNKNOWN_SNAPSHOT, take_snapshot
+from meshcache.integrations.orm.readers import (
+    UNKNOWN_SNAPSHOT,
+    has_unprepared_records,
+    take_snapshot,
+)
 from meshcache.integrations.orm.sqlalchemy.connections import (
     STATE,
     finish,
     open_transaction,
     record_load,
+    run_write,
 )
 from meshcache.integrations.orm.sqlalchemy.rows import listen_to_rows
 from meshcache.integrations.orm.sqlalchemy.schema import (
@@ -32,7 +39,7 @@ from meshcache.integrations.orm.sqlalchemy.schema import (
     list_related_tables,
     list_tables,
 )
-from meshcache.integrations.orm.tables import EVERY_TABLE, Use, make_tag, records
+from meshcache.integrations.orm.tables import Use, make_tag, records
 from meshcache.operations.commits import Repeat, Repeats, iter_writers, track_writer
 from meshcache.runtime.loading.chain import (
     ActiveLoad,
@@ -48,6 +55,9 @@ from meshcache.runtime.loading.held import ANY_TABLE, Commit
 _COMMITTED: Final = SessionTransactionState.COMMITTED
 MAX_INSPECTED: Final = 1000
 """A session with more objects counts as having loaded every relationship."""
+MAX_CHANGED: Final = 100
+"""A session with more unflushed objects counts as having changed every relationship."""
+_get_manager: Final = attrgetter("manager")
 
 
 @final
@@ -69,6 +79,7 @@ class SessionState:
 
     Attributes:
         snapshot: none of its objects was loaded before this.
+        added: the mappers of its new objects, and perhaps of earlier ones.
         caller: who has used it last.
         is_async: whether it belongs to a task, and so to that task's context.
     """
@@ -81,6 +92,7 @@ class SessionState:
         self._seen: Commit | None = None  # For loads that can get those changes.
         self._held: tuple[int, dict[str, set[str]]] = 0, {}
         self.snapshot = UNKNOWN_SNAPSHOT
+        self.added: set[Any] = set()
         self.caller: ref[_Caller] | None = None
         self.is_async = False
 
@@ -106,6 +118,13 @@ class SessionState:
         """Note the start of its outermost transaction."""
         self._transactions, self._repeats = (), None
         if records and not self._keeps_objects(session):
+            self.snapshot = take_snapshot()
+
+    def prepare_snapshot(self, session: Session) -> None:
+        """Let loads be stored from the objects that it is about to get."""
+        if not self._keeps_objects(session):
+            for write in list_preparations():
+                run_write(write)
             self.snapshot = take_snapshot()
 
     @staticmethod
@@ -144,16 +163,25 @@ class SessionState:
         session = self._session()
         if session is None or not self._has_unflushed():
             return set()
-        if session.deleted:  # Which tables a delete cascades to is not known yet.
+        if session._deleted:  # noqa: SLF001 - its cascades are not known yet
             return {ANY_TABLE}
+        new, modified = session._new, session.identity_map._modified  # noqa: SLF001
+        if len(new) + len(modified) > MAX_CHANGED:  # Each query of a load asks.
+            return self._estimate_unflushed_tables(session)
         tables: set[str] = set()
-        for state in map(inspect, (*session.new, *session.dirty)):
-            tables |= list_tables(state.mapper)
-            for relationship in state.mapper.relationships:
-                if relationship.key in state.committed_state:
-                    if relationship.cascade.delete_orphan and state.has_identity:
-                        return {ANY_TABLE}
-                    tables |= _list_written_tables(relationship)
+        for state in (*new, *modified):
+            changed = state.committed_state
+            tables |= _list_changed_tables(state.mapper, changed, state.has_identity)
+        return tables
+
+    def _estimate_unflushed_tables(self, session: Session) -> set[str]:
+        """Assume that every relationship of its changed objects has changed."""
+        modified = {*map(_get_manager, session.identity_map._modified)}  # noqa: SLF001
+        tables: set[str] = set()
+        for mapper in {*self.added, *(each.mapper for each in modified)}:
+            is_stored = mapper.class_manager in modified
+            names = mapper.relationships.keys()
+            tables |= _list_changed_tables(mapper, names, is_stored)
         return tables
 
     # --- what a load reads -------------------------------------------------------
@@ -216,6 +244,10 @@ class SessionState:
         """See `Writer`."""
         return any(each.may_block_others() for each in self._iter_transactions())
 
+    def may_block_readers(self) -> bool:
+        """See `Writer`."""
+        return any(each.may_block_readers() for each in self._iter_transactions())
+
     def divert_hits(self) -> None:
         """See `Writer`."""
         if self._has_unflushed():
@@ -247,10 +279,20 @@ class SessionState:
                 transaction.defer(repeat, items)
 
 
-def _list_written_tables(relationship: Any) -> set[str]:
-    """Return what a change of this relationship writes, besides its own row."""
-    is_own_column = relationship.direction.name == "MANYTOONE"
-    return set() if is_own_column else list_related_tables(relationship)
+def _list_changed_tables(
+    mapper: Any,
+    changed: Collection[str],
+    is_stored: bool,  # noqa: FBT001 - a state's attribute
+) -> set[str]:
+    """Return what the flush of an object with these *changed* attributes writes."""
+    tables = list_tables(mapper)
+    for relationship in mapper.relationships:
+        if relationship.key in changed:
+            if relationship.cascade.delete_orphan and is_stored:
+                return {ANY_TABLE}
+            if relationship.direction.name != "MANYTOONE":
+                tables |= list_related_tables(relationship)
+    return tables
 
 
 def _map_held_tables(session: Session) -> dict[str, set[str]]:
@@ -334,6 +376,8 @@ def _after_begin(transaction: SessionTransaction) -> None:
 def _wrap_connect(connect: Method) -> Method:
     def follow_connect(transaction: Any, *args: Any, **kwargs: Any) -> Any:
         state = _track_session(transaction.session)
+        if has_unprepared_records():
+            state.prepare_snapshot(transaction.session)
         connection = connect(transaction, *args, **kwargs)
         state.add_connection(connection)
         return connection
@@ -359,6 +403,9 @@ def _wrap_attach(after_attach: Method) -> Method:
         state = _track_session(session)
         if attached.has_identity and not attached.expired:  # Another has loaded it.
             state.snapshot = UNKNOWN_SNAPSHOT
+        if not session._new:  # noqa: SLF001
+            state.added = set()
+        state.added.add(attached.mapper)
         return after_attach(session, attached, *args)
 
     return follow_attach
