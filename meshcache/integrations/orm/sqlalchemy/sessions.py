@@ -6,6 +6,7 @@ Such an object may be older than the load, or may have changes that are not flus
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from operator import attrgetter
 from threading import get_ident
@@ -13,14 +14,16 @@ from typing import Any, Final, final
 from weakref import ref
 
 from sqlalchemy import Connection
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import InstrumentedAttribute, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
 from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.integrations.orm.changes import Transaction, list_preparations
-from meshcache.integrations.orm.hooks import Hook, Method, call_after
+from meshcache.integrations.orm.hooks import Hook, Method, call_after, install_hooks
 from meshcache.integrations.orm.readers import (
     UNKNOWN_SNAPSHOT,
+    find_reading_load,
     has_unprepared_records,
     take_snapshot,
 )
@@ -31,11 +34,11 @@ from meshcache.integrations.orm.sqlalchemy.connections import (
     record_load,
     run_write,
 )
+from meshcache.integrations.orm.sqlalchemy.held import HeldObjects
 from meshcache.integrations.orm.sqlalchemy.rows import listen_to_rows
 from meshcache.integrations.orm.sqlalchemy.schema import (
     dependencies,
     get_schema,
-    list_mappers,
     list_related_tables,
     list_tables,
 )
@@ -45,6 +48,7 @@ from meshcache.runtime.loading.chain import (
     ActiveLoad,
     add_detour,
     await_commit,
+    contexts,
     detours,
     discard_detour,
     get_load,
@@ -53,8 +57,6 @@ from meshcache.runtime.loading.chain import (
 from meshcache.runtime.loading.held import ANY_TABLE, Commit
 
 _COMMITTED: Final = SessionTransactionState.COMMITTED
-MAX_INSPECTED: Final = 1000
-"""A session with more objects counts as having loaded every relationship."""
 MAX_CHANGED: Final = 100
 """A session with more unflushed objects counts as having changed every relationship."""
 _get_manager: Final = attrgetter("manager")
@@ -90,7 +92,7 @@ class SessionState:
         self._repeats: Repeats | None = None  # For the connections that it takes later.
         self._own: Transaction | None = None  # For loads beside unflushed changes.
         self._seen: Commit | None = None  # For loads that can get those changes.
-        self._held: tuple[int, dict[str, set[str]]] = 0, {}
+        self._held: dict[int, HeldObjects] = {}  # By the serial of a running load.
         self.snapshot = UNKNOWN_SNAPSHOT
         self.added: set[Any] = set()
         self.caller: ref[_Caller] | None = None
@@ -191,9 +193,10 @@ class SessionState:
         load = get_load()
         if load is None or (session := self._session()) is None:
             return
-        reached = self._find_held(session, load, tables)
-        if reached:
-            record_load(reached, self.snapshot, is_writer=self.has_changes())
+        held = self._held.get(load.serial) or self._find_held(session, load)
+        if reached := held.follow(tables):
+            record_load(reached, None)
+            self._judge(held.record_query(reached))
             for transaction in self._iter_transactions():
                 transaction.record_read(reached)
         # A flush counts by its statements.
@@ -211,17 +214,29 @@ class SessionState:
         for transaction in self._iter_transactions():
             transaction.record_read(tables)
 
-    def _find_held(
-        self, session: Session, load: ActiveLoad, tables: Collection[str]
-    ) -> set[str]:
-        """Return the tables of the objects from before *load* that *tables* lead to."""
-        if self._held[0] != load.serial:
-            self._held = load.serial, _map_held_tables(session)
-        held = self._held[1]
-        reached = [table for table in tables if table in held]
-        for table in reached:
-            reached += held.get(table, set()).difference(reached)
-        return {*reached}
+    def record_use(self, load: ActiveLoad, state: Any) -> None:
+        """Note that *load* gets one of its objects, or reads an attribute of it."""
+        held = self._held.get(load.serial)
+        session = None if held or not find_reading_load() else self._session()
+        if session is not None:
+            held = self._find_held(session, load)
+        if held is not None and (tables := held.record_use(state)):
+            self._judge(tables)
+
+    def _judge(self, tables: Collection[str]) -> None:
+        """Keep the running load private if objects of these tables may be old."""
+        record_load(tables, self.snapshot, is_writer=self.has_changes())
+
+    def _find_held(self, session: Session, load: ActiveLoad) -> HeldObjects:
+        """Return the objects from before the load for which a query counts."""
+        found = find_reading_load()
+        serial = (load if found is None else found[0]).serial
+        running = (each.serial for each in iter_loads())
+        known = {each: self._held[each] for each in running if each in self._held}
+        if serial not in known:
+            known[serial] = HeldObjects(session, is_watched=bool(found and _watching))
+        self._held = known | {load.serial: known[serial]}
+        return known[serial]
 
     def record_changes(self) -> None:
         """Have the running loads wait for its commit, if it has changes."""
@@ -293,26 +308,6 @@ def _list_changed_tables(
             if relationship.direction.name != "MANYTOONE":
                 tables |= list_related_tables(relationship)
     return tables
-
-
-def _map_held_tables(session: Session) -> dict[str, set[str]]:
-    """Return the tables of its objects, with those of their loaded relationships."""
-    loaded: dict[Any, set[str] | None] = {}
-    if len(session.identity_map) > MAX_INSPECTED:
-        loaded = {mapper: None for mapper in list_mappers() if mapper.configured}
-    else:
-        for state in session.identity_map.all_states():
-            if not state.expired:
-                loaded.setdefault(state.mapper, set()).update(state.dict)  # type: ignore[union-attr]
-    held: dict[str, set[str]] = {}
-    for mapper, names in loaded.items():
-        reached = list_tables(mapper)
-        for relationship in mapper.relationships:
-            if names is None or relationship.key in names:
-                reached |= list_related_tables(relationship)
-        for table in list_tables(mapper):
-            held.setdefault(table, set()).update(reached)
-    return held
 
 
 def _track_session(session: Session) -> SessionState:
@@ -420,6 +415,42 @@ def _wrap_lookup(look_up: Method) -> Method:
     return follow_lookup
 
 
+def _record_use(instance: Any, load: ActiveLoad) -> None:
+    state = instance_state(instance)
+    session = _sessions.get(state.session_id or 0)
+    if session is not None and (own := session.__dict__.get(STATE)) is not None:
+        own.record_use(load, state)
+
+
+def _wrap_attribute(get: Method) -> Method:
+    def follow_attribute(attribute: Any, instance: Any, owner: Any = None) -> Any:
+        if contexts and instance is not None and (load := get_load()) is not None:
+            with suppress(AttributeError):  # The original reports an unmapped object.
+                _record_use(instance, load)
+        return get(attribute, instance, owner)
+
+    return follow_attribute
+
+
+def _wrap_identity(get: Method) -> Method:
+    def follow_identity(identities: Any, key: Any, default: Any = None) -> Any:
+        found = get(identities, key, default)
+        if found is not default and (load := get_load()) is not None:
+            _record_use(found, load)
+        return found
+
+    return follow_identity
+
+
+def watch_objects() -> None:
+    """See which held objects a load uses; otherwise all of its tables' count."""
+    if not _watching:
+        _watching.append(Hook(InstrumentedAttribute, "__get__", _wrap_attribute))
+        _watching.append(Hook(type(Session().identity_map), "get", _wrap_identity))
+        install_hooks(_watching)
+
+
+_watching: Final[list[Hook]] = []
 HOOKS: Final = (
     Hook(SessionTransaction, "__init__", call_after(_after_begin)),
     Hook(SessionTransaction, "_connection_for_bind", _wrap_connect),
