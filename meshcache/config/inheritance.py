@@ -7,6 +7,11 @@ them.
 Every subprocess gets that environment, and some print it. So secrets travel encrypted,
 with a random key in the user's private runtime directory. That file reveals nothing by
 itself. So it can stay when its process is killed, or exits before a child has started.
+
+The cipher is AES-GCM. During a deploy or a rollback, a child can be of another release
+than its parent, and 0.13 knows only a stream cipher. So the variable has three fields:
+the key's path; a nonce, followed by the secrets under AES-GCM; and the secrets under
+the stream cipher, whose nonce is the whole second field.
 """
 
 from __future__ import annotations
@@ -16,8 +21,9 @@ import os
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from hashlib import shake_256
+from itertools import product
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from meshcache.config.config import Config
 from meshcache.config.environment import PREFIX
@@ -26,13 +32,17 @@ from meshcache.config.system import IS_POSIX
 from meshcache.errors import ConfigError
 from meshcache.redaction import hide_locals
 
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 _SETTINGS: Final = "_MESHCACHE_SETTINGS_AND_SECRETS"
-"""A parent of release 0.12 has its secrets in this one too."""
 _ENCRYPTED: Final = "_MESHCACHE_ENCRYPTED_SECRETS"
 
 _SECRETS: Final = "secret", "accepted_secrets", "gateway_password"
 _OWN_SECRET: Final = PREFIX + "SECRET", PREFIX + "SECRET_FILE"
-_KEY_FILE: Final = "inheritance.key"
+_KEY_FILES: Final = "inheritance.key", "inheritance.spare.key"
+"""The second serves if the first is damaged. Two processes that both replaced that one
+would each leave the other's children without their key."""
 _KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 16
 
@@ -116,24 +126,30 @@ def inherit_settings(environ: Mapping[str, str]) -> dict[str, Any]:
 def _encrypt(
     rows: Mapping[str, list[Any]], config: Config, environ: Mapping[str, str]
 ) -> str:
-    """Encrypt with a key in the first usable directory; /dev/shm may be full."""
-    nonce, data = os.urandom(_NONCE_BYTES), b""
-    for folder in list_directories(config.cluster, config.runtime_dir, environ):
-        path = folder.parent / _KEY_FILE
+    """Encrypt with the first usable key; /dev/shm may be full."""
+    plain = json.dumps(rows).encode()
+    folders = list_directories(config.cluster, config.runtime_dir, environ)
+    for folder, name in product(folders, _KEY_FILES):
+        path = (folder.parent / name).absolute()
         with suppress(OSError, ConfigError):  # A child that needs them reports this.
             _create_key(path)
-            data = _apply_key(path.read_bytes() + nonce, json.dumps(rows).encode())
-            break
-    return json.dumps([str(path.absolute()), nonce.hex(), data.hex()])
+            if len(key := path.read_bytes()) == _KEY_BYTES:
+                sealed = _seal(key, plain)
+                streamed = _apply_stream(key + sealed, plain)
+                return json.dumps([str(path), sealed.hex(), streamed.hex()])
+    return json.dumps([str(path), "", ""])
 
 
 @hide_locals
 def _decrypt(text: str) -> dict[str, list[Any]]:
-    path, nonce, data = json.loads(text)
-    # Another key gives random bytes, which are no JSON.
+    path, sealed_hex, streamed_hex = json.loads(text)
     with suppress(OSError, ValueError):
-        key = Path(path).read_bytes() + bytes.fromhex(nonce)
-        return dict(json.loads(_apply_key(key, bytes.fromhex(data)).decode()))
+        key = Path(path).read_bytes()
+        sealed = bytes.fromhex(sealed_hex)
+        plain = _unseal(key, sealed)
+        if plain is None:  # Another key gives random bytes, which are no JSON.
+            plain = _apply_stream(key + sealed, bytes.fromhex(streamed_hex))
+        return dict(json.loads(plain.decode()))
     raise SecretsUnreadable(
         "its parent has passed a secret to meshcache.start, and the key to that is not "
         f"readable in {path}. Call meshcache.start here too, or set MESHCACHE_SECRET."
@@ -141,7 +157,43 @@ def _decrypt(text: str) -> dict[str, list[Any]]:
 
 
 @hide_locals
-def _apply_key(key: bytes, data: bytes) -> bytes:
+def _load_cipher(key: bytes) -> AESGCM | None:
+    """Return None if another interpreter of this process has `cryptography`."""
+    try:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
+    except ImportError:
+        return None
+    return AESGCM(key)
+
+
+@hide_locals
+def _seal(key: bytes, plain: bytes) -> bytes:
+    """Return a nonce, and *plain* under AES-GCM if that is available."""
+    nonce = os.urandom(_NONCE_BYTES)
+    cipher = _load_cipher(key)
+    return nonce if cipher is None else nonce + cipher.encrypt(nonce, plain, None)
+
+
+@hide_locals
+def _unseal(key: bytes, sealed: bytes) -> bytes | None:
+    """Undo `_seal`; return None if the parent or this process lacks AES-GCM.
+
+    Raises:
+        ValueError: the key is not the parent's, or the data was changed.
+    """
+    nonce, data = sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:]
+    if not data or (cipher := _load_cipher(key)) is None:
+        return None
+    from cryptography.exceptions import InvalidTag  # noqa: PLC0415
+
+    try:
+        return cipher.decrypt(nonce, data, None)
+    except InvalidTag:
+        raise ValueError("the key does not fit") from None
+
+
+@hide_locals
+def _apply_stream(key: bytes, data: bytes) -> bytes:
     """Encrypt or decrypt *data* with SHAKE256 as a stream cipher."""
     stream = shake_256(key).digest(len(data))
     return bytes(left ^ right for left, right in zip(data, stream, strict=True))
@@ -158,7 +210,10 @@ def _create_key(path: Path) -> None:
     draft = path.with_suffix(f".{os.urandom(8).hex()}")
     try:
         draft.touch(0o600)
-        draft.write_bytes(os.urandom(_KEY_BYTES))
+        with draft.open("wb") as file:
+            file.write(os.urandom(_KEY_BYTES))
+            file.flush()
+            os.fsync(file.fileno())  # A power cut could leave an empty key.
         with suppress(FileExistsError):
             os.link(draft, path)
     finally:
