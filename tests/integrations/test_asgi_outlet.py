@@ -1,6 +1,8 @@
 """The response cache judges a page as it leaves, and leaves other routes alone."""
 
 import asyncio
+import html
+import itertools
 from contextvars import ContextVar
 from typing import Annotated
 
@@ -152,6 +154,82 @@ def test_a_mark_of_a_middleware_counts_unless_the_endpoint_opts_in(
     assert (not options) == (f"detail={detail}" in first.headers["cache-status"])
     assert (not options) == caplog.text.count(f"a middleware adds {detail}")
     assert not second.headers.get("cache-control", "").startswith("max-age")
+
+
+POLICY = "Content-Security-Policy"
+
+
+def make_app_with_nonces(render, header=POLICY, **options):
+    """A middleware sends a new nonce each time, which *render* gets."""
+    numbers = itertools.count(1000)
+
+    async def dispatch(request, call_next):
+        visitor.set(f"a+b/nonce{next(numbers)}==")
+        response = await call_next(request)
+        response.headers[header] = f"script-src 'self' 'nonce-{visitor.get()}'"
+        return response
+
+    outer = Middleware(BaseHTTPMiddleware, dispatch=dispatch)
+    app = FastAPI(middleware=[outer, Middleware(ResponseCache, stale=600)])
+
+    @app.get("/")
+    @cached(60, **options)
+    async def page():
+        return Response(render(visitor.get()))
+
+    return app
+
+
+@pytest.mark.parametrize("options", [{}, {"public": True}])
+@pytest.mark.parametrize("header", [POLICY, f"{POLICY}-Report-Only"])
+def test_a_page_with_the_nonce_of_a_middleware_is_not_stored(
+    ask, caplog, header, options
+):
+    app = make_app_with_nonces(lambda n: n.replace("+", "&#43;"), header, **options)
+
+    answers = [ask(app) for _ in range(3)]
+
+    assert all(html.unescape(a.text) in a.headers[header] for a in answers)
+    assert "detail=nonce" in answers[-1].headers["cache-status"]
+    assert 1 == caplog.text.count("the nonce of a Content-Security-Policy")
+
+
+def test_a_nonce_that_the_page_does_not_contain_costs_no_hit(ask):
+    app = make_app_with_nonces(lambda _: "no script needs a nonce")
+
+    answers = [ask(app) for _ in range(3)]
+
+    assert [False, True, True] == list(map(is_hit, answers))
+    assert 3 == len({answer.headers[POLICY] for answer in answers})
+
+
+def test_a_background_refresh_that_begins_to_use_the_nonce_is_not_stored(ask, until):
+    used = []
+    app = make_app_with_nonces(lambda nonce: nonce if used else "plain")
+    with time_travel() as time:
+        ask(app)
+        time.advance(61)
+        used.append(True)
+
+        until(lambda: ask(app).text != "plain")
+        answer = ask(app)
+
+    assert answer.text in answer.headers[POLICY]
+
+
+@pytest.mark.parametrize("is_in_body", [False, True])
+def test_a_page_with_its_own_nonce_is_not_stored(ask, is_in_body):
+    app, numbers = FastAPI(middleware=[Middleware(ResponseCache)]), itertools.count()
+
+    @app.get("/")
+    @cached(60, public=True)
+    async def page():
+        policy = f"script-src 'nonce-{next(numbers)}'"
+        if is_in_body:
+            return Response(f'<meta http-equiv="{POLICY}" content="{policy}">')
+        return Response(policy, headers={POLICY: policy})
+
+    assert 3 == len({ask(app).text for _ in range(3)})
 
 
 def test_a_revalidation_does_not_hide_the_vary_of_a_middleware(ask):
