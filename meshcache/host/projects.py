@@ -282,6 +282,14 @@ def _find_project(origin: Origin) -> _Project | None:
     return _Project(folder, Path(database).name) if folder else None
 
 
+def find_working_project() -> str | None:
+    """Return the project that has the working directory, the same in each release."""
+    with suppress(OSError):  # The directory has been removed.
+        if root := _find_root(Path.cwd()):
+            return _RELEASE.sub("*", str(root))
+    return None
+
+
 def _get_file(module: object) -> str | None:
     """Return a module's file, without making a lazy module load."""
     if issubclass(type(module), ModuleType):
@@ -298,10 +306,14 @@ def _find_folder(directory: str) -> str:
         return _RELEASE.sub("*", installed[0])
     while os.path.exists(root / "__init__.py") and root != root.parent:  # noqa: PTH110
         root = root.parent
+    return _RELEASE.sub("*", str(_find_root(start) or root))
+
+
+def _find_root(start: Path) -> Path | None:
+    """Return the nearest folder from *start* upwards that has a project's files."""
     for folder in (start, *start.parents):
         if str(folder) == os.environ.get("HOME"):
             break  # A repository of dotfiles does not make all projects one.
         if any(os.path.exists(folder / name) for name in _ROOT_FILES):  # noqa: PTH110 - it never raises
-            root = folder
-            break
-    return _RELEASE.sub("*", str(root))
+            return folder
+    return None

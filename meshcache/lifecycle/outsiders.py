@@ -2,26 +2,39 @@
 
 Its deletes would succeed in a cache that the application does not read. So it stays
 out: its loaders run, its writes raise with the reason, and it is not ready.
+
+Only a job is kept out for what it finds on its machine. A server's worker is the
+application, and so is any process whose own store is in use.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
 from meshcache.clock import read_wall_time
 from meshcache.config import Config
+from meshcache.config.runtime_dir import directory_path
 from meshcache.config.system import IS_POSIX
 from meshcache.host.lingering import read_kept_rank
+from meshcache.host.signs import find_other_user
 from meshcache.host.stores import is_unused
 from meshcache.lifecycle.servers.workers import is_loading_worker, is_worker, watcher
-from meshcache.lifecycle.stores import store_path
+from meshcache.lifecycle.stores import has_root_master, store_path
 from meshcache.logs import Logger
-from meshcache.model import ProcessKind, rank_process
+from meshcache.model import ProcessKind, Rank, rank_process
 from meshcache.store.layout import LAYOUT
 
 RECHECK_INTERVAL: Final = 1.0
+
+_OTHER_CLUSTER: Final = "or set another MESHCACHE_CLUSTER."
+_LOAD_DOTENV: Final = (
+    "Export that file's variables, or call load_dotenv() before the first use of a "
+    f"cache, {_OTHER_CLUSTER}"
+)
 
 _log = Logger("meshcache.node", defer=True)
 
@@ -33,50 +46,132 @@ class Exclusion:
     Attributes:
         reason: a sentence with the remedy; empty if the last check found none.
         lasting_reason: one that holds for as long as the node exists.
+        unread: the settings that `.env` has and the node lacks, as text.
     """
 
     def __init__(self) -> None:
         self.reason = self.lasting_reason = ""
-        self._checked: tuple[int, float] | None = None
+        self.unread: Mapping[str, str] = {}
+        self._checked: tuple[int, ProcessKind, float] | None = None
 
     def check(self, config: Config, kind: ProcessKind, now: float) -> bool:
         """Return whether a node with *config* must stay out at the moment."""
-        if self.lasting_reason or not IS_POSIX or os.geteuid():
+        if self.lasting_reason or not IS_POSIX:
             self.reason = self.lasting_reason
-        elif self._checked != (moment := (os.getpid(), now // RECHECK_INTERVAL)):
-            self._checked, theirs = moment, find_other_users_store(config, kind)
-            self.reason = "" if theirs is None else _describe_store(config, theirs)
+        elif self._checked != (moment := (os.getpid(), kind, now // RECHECK_INTERVAL)):
+            self._checked = moment
+            self.reason = _find_reason(config, kind, self.unread)
         if self.reason:
             _log.warn_once("This process runs without the cache: %s", self.reason)
         return bool(self.reason)
 
 
-def _describe_store(config: Config, store: Path) -> str:
-    return (
-        f"it runs as root, and cluster {config.cluster!r} has its store in {store}. "
-        "Run it as that store's user, or set another MESHCACHE_CLUSTER."
-    )
-
-
-def find_other_users_store(config: Config, kind: ProcessKind) -> Path | None:
-    """Return the store of another user that a job of root has meant, if there is one.
-
-    With seeds, the job joins the cluster instead. The application itself runs as root
-    if this process is a server's worker, if root's store is in use, or if either
-    outranks the other user's store. Of two stores with the same rank, the other user's
-    counts only while it is in use, because that user may merely have tried the script.
-    """
+def _find_reason(config: Config, kind: ProcessKind, unread: Mapping[str, str]) -> str:
+    """Return why a job's cluster is elsewhere. With seeds, the job joins it instead."""
     if config.seeds or not config.directory or not config.host_lane:
+        return ""
+    job = _Job(config, kind)
+    reason = job.check_dotenv(unread)
+    reason = reason or (job.check_signs() if os.geteuid() else job.check_stores())
+    if reason and (watcher.has_served or is_worker() or is_loading_worker()):
+        return ""
+    return reason
+
+
+@final
+class _Job:
+    """Compares the store that a process would open with those that it may have meant.
+
+    Each check returns a reason to stay out, or an empty string.
+    """
+
+    def __init__(self, config: Config, kind: ProcessKind) -> None:
+        path = store_path(config)
+        self._config = config
+        self._base = path.parents[1]
+        self._own = path.with_name(f"{path.name}.{LAYOUT}")
+        self._now = read_wall_time()
+        self._kept = read_kept_rank(self._own, self._now)
+        self._rank = max(rank_process(kind, is_in_server=False), self._kept)
+
+    def _is_in_use(self) -> bool:
+        return bool(self._kept) and not is_unused(self._own)
+
+    def _find_superior(self, stores: Iterable[Path]) -> Path | None:
+        """Return a store that is more surely the application's than the job's own.
+
+        Of two with the same rank, the other counts only while it is in use, because
+        somebody may merely have tried the program there.
+        """
+        for store in sorted(stores):
+            rank = read_kept_rank(store, self._now)
+            if rank >= self._rank and (rank > self._kept or not is_unused(store)):
+                return None if self._is_in_use() else store
         return None
-    path = store_path(config)
-    own = path.with_name(f"{path.name}.{LAYOUT}")
-    now = read_wall_time()
-    kept = read_kept_rank(own, now)
-    ours = max(rank_process(kind, is_in_server=False), kept)
-    for user in sorted(path.parents[1].glob("meshcache-[1-9]*")):
-        theirs = read_kept_rank(user / own.name, now)
-        if theirs >= ours and (theirs > kept or not is_unused(user / own.name)):
-            is_server = watcher.has_served or is_worker() or is_loading_worker()
-            is_in_use = own.exists() and not is_unused(own)
-            return None if is_server or is_in_use else user / own.name
-    return None
+
+    def _find_workers_store(self, stores: Iterable[Path]) -> Path | None:
+        """Return the store of the workers of a master that is root.
+
+        That master has a store of the same rank as theirs, but serves nothing from it.
+        """
+        for store in sorted(stores):
+            is_theirs = read_kept_rank(store, self._now) and has_root_master(store)
+            if is_theirs and not (is_unused(store) and self._is_in_use()):
+                return store
+        return None
+
+    def check_stores(self) -> str:
+        """Look into the stores of the other users, which only root can."""
+        stores = [user / self._own.name for user in self._base.glob("meshcache-[1-9]*")]
+        found = (
+            f"it runs as root, and cluster {self._config.cluster!r} has its store in"
+        )
+        if store := self._find_workers_store(stores):
+            return (
+                f"{found} {store}, where workers have dropped root. Run this process "
+                "as their user. Start a server as that user instead of giving it "
+                "--user or --uid, or use no cache while its application is imported. "
+                "If the workers now stay root, remove that directory."
+            )
+        if store := self._find_superior(stores):
+            return f"{found} {store}. Run it as that store's user, {_OTHER_CLUSTER}"
+        return ""
+
+    def check_signs(self) -> str:
+        """Look for another user's sign, or a runtime directory that would hide one."""
+        user = None
+        with suppress(OSError):
+            if os.access(self._base, os.R_OK | os.X_OK, effective_ids=True):
+                user = find_other_user(self._base, self._config, self._rank)
+            elif self._rank == Rank.SCRIPT:
+                user = self._base.stat().st_uid
+        if user in {None, os.geteuid()} or self._is_in_use():
+            return ""
+        return (
+            f"it runs as user {os.geteuid()}, and cluster {self._config.cluster!r} in "
+            f"{self._base} belongs to user {user}. Run it as that user, "
+            f"{_OTHER_CLUSTER}"
+        )
+
+    def check_dotenv(self, unread: Mapping[str, str]) -> str:
+        """Look for the cluster that the process would be in if it had read `.env`."""
+        config = self._config
+        cluster = unread.get("cluster", config.cluster)
+        base = unread.get("arena_dir")
+        if not (base or config.arena_dir):
+            base = unread.get("runtime_dir")
+        if cluster != config.cluster or base or "secret" in unread:
+            path = directory_path(cluster, base or str(self._base), os.environ)
+            stores: set[Path] = set()
+            with suppress(OSError):
+                stores.update(path.parent.glob(f"{path.name}.{LAYOUT}"))
+                # With a secret, the name of a store goes on with "@" and a digest.
+                stores.update(path.parent.glob(f"{path.name}%40*.{LAYOUT}"))
+            if store := self._find_superior(stores - {self._own}):
+                return (
+                    f"it has not read .env, whose cluster {cluster!r} has its store in "
+                    f"{store}. {_LOAD_DOTENV}"
+                )
+        if "seeds" in unread and self._rank == Rank.SCRIPT and not self._is_in_use():
+            return f"it has not read .env, which sets MESHCACHE_SEEDS. {_LOAD_DOTENV}"
+        return ""

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from contextlib import closing
+from hashlib import shake_256
+from pathlib import Path
 
 import pytest
 
 import meshcache
-from meshcache.config.inheritance import export_settings, inherit_settings
+from meshcache.config.inheritance import (
+    SecretsUnreadable,
+    export_settings,
+    inherit_settings,
+)
 from meshcache.host.files import open_locks
 from meshcache.host.locks import PROCESSES_AT
 
@@ -97,6 +105,57 @@ def test_secrets_reach_a_child_if_shared_memory_is_unusable(tmp_path, monkeypatc
     assert SECRETS["secret"] == inherit_settings(environ)["secret"]
 
 
+ENCRYPTED = "_MESHCACHE_ENCRYPTED_SECRETS"
+
+
+def apply_stream(key, nonce, data):
+    """The cipher of release 0.13."""
+    stream = shake_256(key + bytes.fromhex(nonce)).digest(len(data))
+    return bytes(left ^ right for left, right in zip(data, stream, strict=True))
+
+
+def export_secrets(folder):
+    given, environ = SECRETS | {"runtime_dir": str(folder)}, {}
+    export_settings(environ, given, meshcache.Config(**given))
+    return environ
+
+
+@pytest.mark.parametrize("damaged", [b"", b"x"])
+def test_a_damaged_key_is_not_used(tmp_path, damaged):
+    export_secrets(tmp_path)
+    (key,) = tmp_path.rglob("*.key")
+    key.write_bytes(damaged)
+
+    environ = export_secrets(tmp_path)
+
+    _, nonce, data = json.loads(environ[ENCRYPTED])
+    assert b"secret" not in apply_stream(damaged, nonce, bytes.fromhex(data))
+    assert SECRETS["secret"] == inherit_settings(environ)["secret"]
+
+
+def test_secrets_that_were_changed_on_the_way_are_refused(tmp_path):
+    environ = export_secrets(tmp_path)
+    path, sealed, data = json.loads(environ[ENCRYPTED])
+    environ[ENCRYPTED] = json.dumps([path, sealed[:-2], data])
+
+    with pytest.raises(SecretsUnreadable):
+        inherit_settings(environ)
+
+
+def test_secrets_pass_to_and_from_a_process_with_only_the_stream_cipher(tmp_path):
+    environ = export_secrets(tmp_path)
+    path, nonce, data = json.loads(environ[ENCRYPTED])
+    key = Path(path).read_bytes()
+
+    plain = apply_stream(key, nonce, bytes.fromhex(data))
+    nonce = bytes(16).hex()
+    data = apply_stream(key, nonce, plain).hex()
+    environ[ENCRYPTED] = json.dumps([path, nonce, data])
+
+    assert SECRETS["secret"] == json.loads(plain)["secret"][0]
+    assert SECRETS["secret"] == inherit_settings(environ)["secret"]
+
+
 WORKER = """
 import os, pathlib, subprocess, sys, meshcache
 
@@ -169,6 +228,45 @@ django.setup()
 """
 
 
+SITE = "import meshcache; meshcache.start().cache('prices').set('tea', 0)"
+JOB = f"import meshcache\n{TRY_ALL}"
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"MESHCACHE_CLUSTER": "shop"},
+        {"MESHCACHE_SECRET": "s" * 32},
+        {"MESHCACHE_ARENA_DIR": "arena"},
+    ],
+    ids=["cluster", "secret", "folder"],
+)
+def test_a_job_stays_out_if_only_dotenv_leads_to_its_cluster(run, tmp_path, variables):
+    (tmp_path / "arena").mkdir()
+    lines = [f"{name}='{value}'  # The site's.\n" for name, value in variables.items()]
+    (tmp_path / ".env").write_text("".join(lines))
+    run(SITE, MESHCACHE_LINGER="600", **variables)
+
+    loads, error, is_ready = run(JOB).stdout.splitlines()
+
+    assert ("1 2", "False") == (loads, is_ready)
+    assert "load_dotenv()" in error
+
+
+def test_a_job_stays_out_if_only_dotenv_has_seeds(run, tmp_path):
+    (tmp_path / ".env").write_text("MESHCACHE_CLUSTER=shop\nMESHCACHE_SEEDS=h:7946\n")
+
+    assert "MESHCACHE_SEEDS" in run(JOB).stdout
+    assert "1 1\nTrue\n" == run(JOB, MESHCACHE_CLUSTER="other").stdout
+
+
+def test_a_job_joins_a_site_that_has_not_read_dotenv_either(run, tmp_path):
+    (tmp_path / ".env").write_text("MESHCACHE_CLUSTER=shop\nMESHCACHE_SEEDS=h:7946\n")
+    run(SITE, MESHCACHE_LINGER="600")
+
+    assert "0 0\nTrue\n" == run(JOB).stdout
+
+
 def test_seeds_that_only_djangos_settings_have_keep_a_process_out(run):
     pytest.importorskip("django")
 
@@ -221,6 +319,119 @@ def test_another_users_script_keeps_roots_out_only_while_it_runs(
         loads, *_ = run(f"import meshcache\n{TRY_ALL}", **variables).stdout.splitlines()
 
     assert ("1 2" if is_running else "0 0") == loads
+
+
+@pytest.fixture
+def public_dir():
+    if os.geteuid():
+        pytest.skip("only root can become another user")
+    with tempfile.TemporaryDirectory() as name:
+        Path(name).chmod(0o1777)
+        yield name
+
+
+FORKS = """
+import os, sys, meshcache
+
+prices = meshcache.Cache("prices")
+
+def fork(user, work):
+    if not (pid := os.fork()):
+        os.setuid(user)
+        work()
+        sys.exit()
+    return pid
+
+def delete():
+    try:
+        print(prices.delete("tea"), flush=True)
+    except meshcache.PeerUnavailable as error:
+        print(error, flush=True)
+"""
+TWO_USERS = f"""{FORKS}
+os.chdir(os.environ["FOLDER"])
+reader, writer = os.pipe()
+
+def serve():
+    os.umask(0o077)
+    meshcache.start()
+    prices.set("tea", 1)
+    os.write(writer, b".")
+    signal.pause()
+
+import signal
+site = fork(65534, serve)
+os.read(reader, 1)
+os.waitpid(fork(65533, delete), 0)
+os.kill(site, signal.SIGKILL)
+os.waitpid(site, 0)
+os.waitpid(fork(65533, delete), 0)
+"""
+
+
+@pytest.mark.parametrize(
+    ("cluster", "file", "is_kept_out"),
+    [("shop", "notes", True), ("", "manage.py", True), ("", "notes", False)],
+    ids=["named", "one project", "strangers"],
+)
+def test_a_job_stays_out_while_another_ordinary_user_serves_its_cluster(
+    run, public_dir, cluster, file, is_kept_out
+):
+    Path(public_dir, file).touch()
+    variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_CLUSTER": cluster}
+
+    beside, after = run(TWO_USERS, FOLDER=public_dir, **variables).stdout.splitlines()
+
+    assert is_kept_out == ("belongs to user 65534" in beside)
+    assert "False" == after
+
+
+def test_a_job_stays_out_of_another_users_private_runtime_directory(run, public_dir):
+    os.chown(public_dir, 65534, -1)
+    Path(public_dir).chmod(0o700)
+    code = f"{FORKS}\nos.waitpid(fork(65533, delete), 0)"
+
+    assert "user 65534" in run(code, MESHCACHE_RUNTIME_DIR=public_dir).stdout
+
+
+def test_a_sign_goes_with_the_last_node_that_serves(tmp_path):
+    settings = {"cluster": "shop", "runtime_dir": str(tmp_path), "linger": 0}
+    with meshcache.Node(**settings):
+        meshcache.Node(**settings).start().stop()
+        (sign,) = tmp_path.glob("meshcache.running.*")
+
+    assert "shop" not in sign.name
+    assert not sign.exists()
+
+
+MASTER = f"""{FORKS}
+def serve():
+    meshcache.start()
+    prices.set("tea", 1)
+
+meshcache.start()
+delete()
+os.waitpid(fork(int(os.environ["WORKERS"]), serve), 0)
+"""
+
+
+def test_a_master_does_not_delete_in_its_own_store_what_its_workers_keep(
+    run, public_dir
+):
+    variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_LINGER": "600"}
+
+    first, second = (run(MASTER, WORKERS="65534", **variables) for _ in range(2))
+
+    assert "False\n" == first.stdout
+    assert "where workers have dropped root" in second.stdout
+
+
+def test_a_master_whose_workers_stay_root_ignores_another_users_trial(run, public_dir):
+    variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_LINGER": "600"}
+    run(MASTER, WORKERS="0", **variables)
+    run(f"{FORKS}\nos.waitpid(fork(65534, meshcache.start), 0)", **variables)
+
+    assert "True\n" == run(MASTER, WORKERS="0", **variables).stdout
 
 
 @pytest.mark.parametrize("timeout", [0, 0.2])
