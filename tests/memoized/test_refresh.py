@@ -126,3 +126,28 @@ def test_a_value_is_not_stored_without_all_of_its_tags(subject, rows, stored):
 
     assert [0] * 20 == outer(key, page)
     assert stored == (outer.peek(key) is not MISSING)
+
+
+@pytest.mark.parametrize("method", ["refresh", "set"])
+@pytest.mark.parametrize(
+    ("make", "error"),
+    [
+        (lambda: bytes(9_000_000), meshcache.ValueTooLarge),
+        (object, meshcache.SerializationError),
+    ],
+    ids=["too large", "no encoding"],
+)
+def test_a_new_result_that_cannot_be_stored_removes_the_old_one(
+    solo, name, method, make, error
+):
+    cache, database = solo.cache(name), ["old"]
+    report = cache.memoize(name="report", identity="code")(lambda: database.copy()[0])
+    page = cache.memoize(name="page", identity="code")(lambda: report() == "old")
+    assert page()
+    database[0] = new = make()
+
+    with pytest.raises(error):
+        report.refresh() if method == "refresh" else report.set(new)
+
+    assert report() is new
+    assert not page()
