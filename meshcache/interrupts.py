@@ -14,9 +14,11 @@ takes with none of those points in between, and its cleanup can run twice.
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections.abc import Callable
 from operator import call
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 Result = TypeVar("Result")
 Busy = TypeVar("Busy")
@@ -34,6 +36,36 @@ def is_interrupt(error: BaseException) -> bool:
     """Return whether *error* ends its own caller, and says nothing about a loader."""
     names = ((cls.__module__, cls.__name__) for cls in type(error).__mro__)
     return not (isinstance(error, Exception) and _TIME_LIMITS.isdisjoint(names))
+
+
+def raise_if_time_limit(error: Exception) -> None:
+    """Raise *error* again if a signal handler has raised it, and not a system call.
+
+    An application's own time limit is often a `TimeoutError`, which is an `OSError`.
+    Only the kernel's has an error number. Python's timeouts of sockets have none
+    either, so this is not for code that uses those.
+    """
+    if isinstance(error, TimeoutError) and error.errno is None:
+        raise error
+
+
+def call_without_collection(compiled: Callable[[], Result]) -> Result:
+    """Call a *compiled* function that no finalizer, and so no thread, may interrupt.
+
+    Python 3.11 can collect garbage in any allocation. In `sys._current_frames` that
+    can deadlock the process (CPython issue 106883). In `f_back` a finalizer can let
+    the frame's thread run on. `compile` raises `SystemError` if another thread builds
+    a syntax tree in the middle of its own.
+    """
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        return compiled()
+    # No bytecode runs between these, so no fork or interrupt finds the collector off.
+    steps: list[Callable[[], Any]] = [gc.disable, compiled, gc.enable]
+    try:
+        result: Result = [*map(call, steps)][1]
+    finally:
+        gc.enable()  # The function or an audit hook may raise.
+    return result
 
 
 def call_locked(

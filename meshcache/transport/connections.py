@@ -31,6 +31,7 @@ from weakref import WeakKeyDictionary, finalize
 
 from meshcache import native
 from meshcache.clock import monotonic
+from meshcache.interrupts import raise_if_time_limit
 from meshcache.model import PortState
 from meshcache.threads import allocate_lock, is_patched, pause
 from meshcache.transport.interfaces import Upstream
@@ -228,7 +229,8 @@ class Connections:
             frame = encode_request(part.kind, number, part.upstream.epoch, part.strings)
             try:
                 connection.send(frame, flags)
-            except OSError:  # It may have been closed while it was idle.
+            except OSError as error:  # It may have been closed while it was idle.
+                raise_if_time_limit(error)
                 self._end(part, is_usable=False)
             else:
                 if not waits and isinstance(connection, Slot):
@@ -248,7 +250,8 @@ class Connections:
                 reply = parse_reply(frame := connection.recv(flags, until))
             except BlockingIOError:
                 raise
-            except OSError:
+            except OSError as error:
+                raise_if_time_limit(error)
                 self._end(part, is_usable=False)
                 return part.reply_if_lost
             if reply is None:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Final, final
 
 from meshcache.clock import monotonic
+from meshcache.interrupts import raise_if_time_limit
 from meshcache.threads import allocate_lock
 from meshcache.transport.tcp import TcpSocket
 from meshcache.wire.requests import is_keepalive, parse_reply
@@ -128,8 +129,9 @@ class SharedConnection:
                     slot.wake()
         except BlockingIOError:
             pass
-        except OSError:
+        except OSError as error:
             self._break()
+            raise_if_time_limit(error)
         except BaseException:  # An interrupt may have lost a frame, or a part of one.
             self._break()
             raise

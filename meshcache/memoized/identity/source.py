@@ -11,6 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from meshcache.codec.syntax import parse_source
 from meshcache.memoized.identity.bytecode import summarize_code
 
 ARGUMENT_NAMES: Final = {"argv", "parse_args", "parse_known_args", "docopt"}
@@ -33,9 +34,10 @@ def read_source(file: object) -> bytes:
 
 def _parse(source: bytes) -> ast.Module:
     try:
-        return ast.parse(source)
+        module: ast.Module = parse_source(source)
     except (SyntaxError, ValueError):  # It was edited after the import.
         return ast.Module([], [])
+    return module
 
 
 def list_ignored_globals(source: bytes) -> frozenset[str]:
