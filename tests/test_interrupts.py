@@ -6,6 +6,7 @@ CI tries a seeded sample of the points of each call. `TESTS_LONG=1` tries all of
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import itertools
 import os
@@ -14,7 +15,7 @@ import threading
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -23,10 +24,14 @@ import meshcache
 from meshcache import native
 from meshcache.clock import NEVER
 from meshcache.engine.replication import pushes
+from meshcache.operations.invalidations import invalidate_tags, share_broadcasts
+from meshcache.operations.steps import run
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.store.layout import ROW_WORDS, Row
+from meshcache.transport import connections
 from meshcache.transport import pool as pools
 from meshcache.transport.keys import Keyring
+from meshcache.transport.tcp import TcpSocket
 from tests.conftest import (
     PATIENCE,
     _standing_nodes,
@@ -265,6 +270,53 @@ def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name, unrai
 
     print(f"{kind}: {count} exceptions")
     assert count
+
+
+@pytest.mark.parametrize("hosts", [1], ids=["backups"], indirect=True)
+@pytest.mark.parametrize("number", [None, errno.ETIMEDOUT], ids=["handler", "kernel"])
+def test_only_a_signal_handlers_timeout_error_reaches_the_caller(
+    hosts, number, name, monkeypatch
+):
+    """Both are an `OSError`, and come while the caller waits for a reply."""
+    scene = Scene(hosts, "invalidate_tags", name)
+    scene.prepare_call(hosts[1])()
+    call, caller = scene.prepare_call(hosts[1]), threading.get_ident()
+    errors = [TimeoutError(number, "timed out") if number else TimeoutError("too slow")]
+    receive = TcpSocket.recv
+
+    def fail_once(*args):
+        if errors and threading.get_ident() == caller:
+            raise errors.pop()
+        return receive(*args)
+
+    # The compiled code leaves a request to Python once its reply is late.
+    monkeypatch.setattr(connections, "_exchange_at_once", lambda *_: None)
+    monkeypatch.setattr(TcpSocket, "recv", fail_once)
+    with nullcontext() if number else pytest.raises(TimeoutError, match="too slow"):
+        call()
+
+    assert not errors
+    wait_until(lambda: scene.key not in scene.caches[1])
+    scene.check("the time limit")
+
+
+@pytest.mark.parametrize("hosts", [1], ids=["backups"], indirect=True)
+def test_an_interrupt_of_shared_broadcasts_spares_later_ones(hosts, name):
+    cache = hosts[0].cache(name)
+    region, runtime = cache.region, cache.region.attached()
+
+    def share():
+        own = invalidate_tags(region, runtime, ["red"])
+        run(runtime, share_broadcasts(region, runtime, [own]))
+
+    points = [p for p in trace_points(share) if p.code.co_name == "_advance"]
+    for point in points:
+        interrupt(share, point, TimeIsUp)
+        cache.set("tea", 1, tags="green")
+        cache.invalidate_tags("green")
+        assert "tea" not in cache, point
+
+    assert points
 
 
 @pytest.mark.release_unless(kind=["set"], owner=[1])
