@@ -55,7 +55,7 @@ memoize = _default_cache.memoize
 memoize_many = _default_cache.memoize_many
 """`Cache.memoize_many`, on the default node."""
 invalidate_tags = _default_cache.invalidate_tags
-"""`Cache.invalidate_tags`, for `memoize` and `memoize_many`, and for `tag` anywhere."""
+"""`Cache.invalidate_tags`, for the entries of all caches."""
 ainvalidate_tags = _default_cache.ainvalidate_tags
 """The async form of `invalidate_tags`."""
 

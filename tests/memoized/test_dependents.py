@@ -287,7 +287,7 @@ def test_equal_numbers_are_invalidated_in_any_mixture():
 
 
 @pytest.mark.parametrize("count", [1, MAX_TAGS - 2])
-def test_default_cache_reaches_what_tag_has_tagged_in_another(count):
+def test_default_cache_reaches_the_tags_of_another(count):
     reports = meshcache.Cache("reports")
 
     for source in (meshcache, reports):
@@ -297,7 +297,7 @@ def test_default_cache_reaches_what_tag_has_tagged_in_another(count):
 
         source.invalidate_tags("0")
 
-        assert [False, source is meshcache] == [1 in reports, 2 in reports]
+        assert [False, False] == [1 in reports, 2 in reports]
 
 
 @pytest.mark.slow

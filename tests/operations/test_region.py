@@ -148,7 +148,7 @@ def test_a_cached_error_has_the_tags_of_the_value_and_its_own_ttl():
 def test_tag_hashes_ignore_order_duplicates_and_subregions():
     tags = region().tag_hashes(("b", "a", "b"))
 
-    assert 2 == len(tags)
+    assert 2 + 3 == len(tags)  # Three are for `meshcache.invalidate_tags`.
     assert tags == region().tag_hashes(iter(("a", "b")))
     assert tags == region().create_subregion("f|1").tag_hashes(["a", "b"])
     assert region().tag_hashes("ab") == region().tag_hashes(["ab"])

@@ -98,3 +98,36 @@ def test_a_value_with_too_many_tags_is_returned_and_not_stored(cache):
 
     assert 7 == cache.get_or_load(1, load)
     assert None is cache.get(1)
+
+
+@pytest.mark.parametrize("others", [0, 20, 600, 1022])
+def test_the_default_cache_reaches_the_declared_tags_of_another(solo, cache, others):
+    tags, loads = ["tea:7", *map(str, range(others))], []
+
+    @cache.memoize(name="declared", tags=tags)
+    def declared():
+        loads.append(1)
+
+    cache.set("set", 1, tags=tags)
+    cache.set_many({"many": 1}, tags=tags)
+    cache.get_or_load("loaded", int, tags=tags)
+    cache.get_or_load_many(["batch"], dict.fromkeys, tags=tags)
+    cache.set("other", 1, tags="tea:8")
+    keys = ["set", "many", "loaded", "batch", "other"]
+    declared(), declared()
+    assert (keys, [1]) == ([*cache.get_many(keys)], loads)
+
+    solo.cache("memoize").invalidate_tags("tea:7")
+
+    declared()
+    assert (["other"], [1, 1]) == ([*cache.get_many(keys)], loads)
+
+
+def test_a_named_cache_reaches_only_its_own_tags(solo, cache, name):
+    caches = [solo.cache("memoize"), solo.cache(f"{name}-other")]
+    for each in caches:
+        each.set(name, 1, tags="tea:7")
+
+    cache.invalidate_tags("tea:7")
+
+    assert [1, 1] == [each.get(name) for each in caches]

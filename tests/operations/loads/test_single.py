@@ -329,7 +329,7 @@ def test_cacheable_error_is_returned_to_the_peer_for_storing(loaded_for_a_peer):
     options = {"errors": LookupError, "error_ttl": 5, "tags": lambda number: "red"}
     envelope, ttl_ms, _ = loaded_for_a_peer(KeyError("nobody"), **options)
 
-    assert (Kind.ERROR, 1, 5_000) == (envelope.kind, len(envelope.tags), ttl_ms)
+    assert (Kind.ERROR, 3, 5_000) == (envelope.kind, len(envelope.tags), ttl_ms)
 
 
 @pytest.mark.parametrize("options", [{}, {"error_ttl": 5, "errors": OSError}])
