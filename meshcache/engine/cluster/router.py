@@ -16,6 +16,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import TOGETHER_SECONDS
 from meshcache.hashing import partition_of
 from meshcache.membership.machine import Swim
+from meshcache.membership.stances import has_had_weight
 from meshcache.model import Member, host_id_of, store_of
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import NO_HOST, Table
@@ -258,7 +259,7 @@ class Router:
         older = [p.member for p in self._peers if p.member.epoch < started_by]
         knowing = {m.host_id for m in older} & holders - {me.host_id}
         owners = [m for m in others if m.host_id in knowing]
-        retired = (m for m in older if m.incarnation and m.host_id in knowing)
+        retired = (m for m in older if has_had_weight(m) and m.host_id in knowing)
         return tuple(owners or sorted(m._replace(weight=1) for m in retired) or others)
 
     def _list_current_routes(self) -> list[bytes]:

@@ -49,13 +49,16 @@ def test_the_first_worker_back_waits_for_the_host_that_has_the_entries(world, ga
 @pytest.mark.parametrize("gap", [0.0, 1.5])
 @pytest.mark.release_unless(order=["120"])
 @pytest.mark.parametrize("replicas", [0, 1])
-def test_an_observer_does_not_end_the_wait_for_a_third_host(
+def test_an_observer_that_was_suspected_does_not_end_the_wait_for_a_third_host(
     world, replicas, gap, order
 ):
     mesh, found = start(world, *[replicas] * 3), {}
     workers = list(mesh.simulator.running())
-    add(mesh, "host-0", observer=True)
+    observer = add(mesh, "host-0", observer=True)
     mesh.simulator.advance(2.0)
+    mesh.simulator.pause(observer.index, 2.5)
+    mesh.simulator.advance(8.0)
+    assert observer.machine.me.incarnation, "it has refuted no suspicion"
     for worker in workers:
         mesh.stop_worker(worker)
         mesh.simulator.advance(gap)
