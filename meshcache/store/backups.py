@@ -87,6 +87,8 @@ class Rejoin(IntFlag):
     """It has failed, and not this host: it has restarted, or a third one was heard."""
     NOT_FENCED = 2
     """It has not confirmed that it knows, and may still serve its old entries."""
+    UNMERGED = 4
+    """It goes on serving them as an equal side, and has not fetched this host's yet."""
 
 
 _EMPTY_BIT: Final = 1 << 8
@@ -223,6 +225,14 @@ class BackupTable:
         return 0 < self.stable_until_ms - int(now * 1000) <= MAX_STABLE_MS
 
     # --- other hosts -------------------------------------------------------------
+
+    def may_be_alive(self, row: HostRow) -> bool:
+        """Return whether a host was declared dead, and this one may be at fault.
+
+        That is so if it has heard nobody, or no witness has confirmed the loss.
+        """
+        is_confirmed = row.rejoin & Rejoin.AT_FAULT and not self.unconfirmed_loss
+        return row.is_dead and not is_confirmed
 
     def list_stores(self) -> list[int]:
         """Return the store ids of all rows."""

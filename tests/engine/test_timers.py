@@ -16,6 +16,7 @@ from meshcache.config.membership import Membership
 from meshcache.config.setting import Setting
 from meshcache.engine.cluster.hosts import CONTACT_SECONDS, MAX_DETECTION_TIME
 from meshcache.engine.cluster.liveness import MAX_BUSY_SECONDS
+from meshcache.engine.cluster.withdrawal import FIRST_ABSENCE
 from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.hashing import PARTITIONS
 from meshcache.membership.settings import Settings
@@ -62,6 +63,8 @@ def test_the_constant_timers_are_in_order():
     assert HEARTBEAT_INTERVAL < timers.TRUST_SECONDS <= timers.EARLIEST_VERDICT
     assert max(COPY_LEASE_SECONDS, CONTACT_SECONDS) < timers.EARLIEST_VERDICT
     assert timers.MAX_BACKUP_DELAY < timers.EARLIEST_VERDICT
+    assert Settings.of(Config()).probe_interval < timers.VERDICT_SPREAD
+    assert timers.VERDICT_SPREAD < timers.DOUBT_SECONDS < FIRST_ABSENCE
     assert max(longest_write, MAX_DETECTION_TIME) <= round(time_of(GAP_MARGIN) / 1e9)
 
 

@@ -15,6 +15,11 @@ A host that is REPLACED or RETURNING is *unfenced*, and may serve old entries. T
 then connects no caller to it, is not its witness, delays its backlog, and is not
 stable. The wait has a limit, because the sibling that was telling it may have exited.
 
+Neither of two lone hosts knows which was cut off, so a fenced one goes on serving its
+side. It discards the outdated entries once the other has released its own side, and
+then fetches that. Until that fetch it is *unmerged*, and gets no callers either: they
+would overtake the release, and read what they have since changed.
+
 The state is in the store, so all nodes of a host agree. A host that has joined after
 the death has no record of it, and asks witnesses instead.
 """
@@ -39,6 +44,9 @@ from meshcache.wire.replication import AskWitness
 MAX_UNFENCED_SECONDS: Final = 3.0
 MAX_WITNESSES: Final = 2
 
+MAX_UNMERGED_SECONDS: Final = 30.0
+"""A merge begins at once, unless the link keeps failing without a verdict."""
+
 
 class FenceState(Enum):
     """How far another host has come in its return; see the table above."""
@@ -52,14 +60,20 @@ class FenceState(Enum):
 _UNFENCED: Final = FenceState.REPLACED, FenceState.RETURNING
 
 
-def begin_return(row: HostRow, *, is_at_fault: bool) -> None:
-    """Record that a host is listed again, and has yet to be told."""
-    row.rejoin = Rejoin.NOT_FENCED | (Rejoin.AT_FAULT if is_at_fault else 0)
+def begin_return(row: HostRow, flags: int) -> None:
+    """Record that a host is listed again with these `Rejoin` flags, and is not told."""
+    row.rejoin = Rejoin.NOT_FENCED | flags
 
 
 def end_return(row: HostRow) -> None:
     """Record that a host needs no more telling."""
     row.rejoin &= ~Rejoin.NOT_FENCED
+
+
+def record_fetch(row: HostRow | None) -> None:
+    """Record that a host fetches entries, and so has discarded its outdated ones."""
+    if row is not None and row.rejoin & Rejoin.UNMERGED:
+        row.rejoin &= ~Rejoin.UNMERGED
 
 
 def record_backlog_end(
@@ -110,12 +124,24 @@ class Fences:
         row = self._store.backups.find_row(member.store)
         return row is not None and self.read_state(row) in _UNFENCED
 
+    def _is_unmerged(self, member: Member) -> bool:
+        row = self._store.backups.find_row(member.store)
+        if not (member.weight and row and row.rejoin & Rejoin.UNMERGED):
+            return False
+        cursor = self._outbox.cursors.read().get(member.store)
+        if cursor is None or self._context.now >= cursor.met_at + MAX_UNMERGED_SECONDS:
+            return False
+        review = self._ownership.review()
+        return bool(review.misplaced or review.leaving)
+
     def may_connect(self, member: Member) -> bool:
         """Return whether callers may use a member, unless a witness objects."""
         ownership = self._ownership
         # A host that is still joining may have met no witness yet.
         is_early = ownership.replication_enabled and not self._store.shared.host_count
-        return not ((is_early and not ownership.opened) or self.is_unfenced(member))
+        if is_early and not ownership.opened:
+            return False
+        return not (self.is_unfenced(member) or self._is_unmerged(member))
 
     def may_witness(self, store: int) -> bool:
         """Return whether this host may confirm that another has not been replaced."""

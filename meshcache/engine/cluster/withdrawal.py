@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import MAX_VERSION, NEVER
+from meshcache.config.timers import DOUBT_SECONDS
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.diagnosis import Evidence, diagnose, has_closed_port
 from meshcache.engine.cluster.incidents import Incidents
@@ -318,7 +319,8 @@ class Withdrawal:
             has_dead = any(m.state is State.DEAD and m.weight for m in members)
             is_needed = not (has_dead or self._store.shared.host_count)
             if (timeout := self._context.config.witness_timeout) is not None:
-                end_ms = int((self._context.now + timeout) * 1000)
+                # Hosts that have not declared it dead would trust its old entries.
+                end_ms = int((self._context.now + max(timeout, DOUBT_SECONDS)) * 1000)
                 table.out_until_ms = min(table.out_until_ms, end_ms)
         if is_needed or self._context.now >= table.out_until_ms / 1000:
             table.withdraw_reason = WithdrawReason.NONE

@@ -142,8 +142,11 @@ class PartitionManager:
             state, ledger = state_of(word), self._ledger
             if ledger.is_dormant(partition) or ledger.is_orphaned(partition):
                 return word
-            if state is State.BACKUP and after[partition] == self._me:
-                return word
+            owner = after[partition]
+            if state is State.BACKUP and (
+                owner == self._me or ledger.is_sender(partition, store_of(owner))
+            ):
+                return word  # Its partition comes here, or stays with its sender.
             if state is State.LEAVING or ledger.is_switching(partition):
                 ledger.mark_stranded(partition)
             elif state is State.PRECOPY or unfed[partition]:

@@ -15,9 +15,10 @@ or a new owner, can resume without a snapshot.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, final
+from typing import NamedTuple, final
 
 from meshcache.clock import NEVER, time_of
+from meshcache.config.timers import DOUBT_SECONDS
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
@@ -39,13 +40,10 @@ from meshcache.sets import (
     members,
     without,
 )
-from meshcache.store.backups import BackupState, HostRow, Listing, Rejoin
+from meshcache.store.backups import BackupState, HostRow, Listing
 from meshcache.store.partitions import split_by_segment
 from meshcache.store.recovery.ledger import digest_hosts
 from meshcache.wire.replication import StreamCursor
-
-DOUBT_SECONDS: Final = 10.0
-"""By then, a host that lives and cannot reach this one has declared it dead too."""
 
 
 class _Inputs(NamedTuple):
@@ -110,6 +108,7 @@ class BackupPlan:
         self._tokens: dict[int, int] = {}
         self._resumable: dict[int, set[int]] | None = None
         self._heads: list[StreamCursor] = []
+        self._heads_term = 0
         self.hosts_digest = 0
         self.moved_at = self.hosts_changed_at = -NEVER
         self.is_moving = False
@@ -166,21 +165,24 @@ class BackupPlan:
         heads = [*map(self._manager.stream.read_head, range(len(store.segments)))]
         inherited = store.backups.read_inherited()
         if inherited == bytes(len(inherited)) and not any(b.offered for b in backups):
-            self._heads = heads
+            self._heads, self._heads_term = heads, store.backups.term
         return inherited
 
     def rewind(self, backup: BackupHost, adopted: set[int]) -> None:
         """Send *adopted* backups the earlier removals too, in case a writer has failed.
 
-        If the log has lost those, a writer that skips them restarts them (`terms`).
+        If the log has lost those, they start over if a write has skipped them, or as
+        soon as an earlier one does (`terms`).
         """
-        backup.table.adopted_version = self._store.new_version(self._context.wall_ns)
-        if not self._heads:
-            return
-        segments = split_by_segment(adopted & backup.kept, len(self._store.segments))
-        for segment in segments:
-            if not self._manager.stream.is_lost(segment, self._heads[segment]):
-                backup.rewind(segment, self._heads[segment])
+        store, heads = self._store, self._heads
+        segments = split_by_segment(adopted & backup.kept, len(store.segments))
+        for segment, partitions in segments.items():
+            if heads and not self._manager.stream.is_lost(segment, heads[segment]):
+                backup.rewind(segment, heads[segment])
+            elif backup.row.lag and store.backups.term != self._heads_term:
+                backup.forget({*partitions})
+            else:
+                backup.table.adopted_version = store.new_version(self._context.wall_ns)
 
     def _list_running(self) -> set[int]:
         """Return the other hosts that are listed, or that drain and keep backups."""
@@ -198,15 +200,13 @@ class BackupPlan:
         return listed | {store for store in known if host_id_of(store) in holders}
 
     def _may_live(self, row: HostRow) -> bool:
-        """Return whether a host was just declared dead, and this one may be at fault.
+        """Return whether a host that was just declared dead may still have its backups.
 
-        That is so if it has heard nobody, or no witness has confirmed the loss. The
-        host may still have its backups, which the log can repair without emptying them.
+        Writers then stay with them, and the log can repair them without emptying them.
         """
-        age = (self._context.wall_ns - time_of(row.dead_version)) / 1e9
-        is_unconfirmed = bool(self._store.backups.unconfirmed_loss)
-        is_in_doubt = is_unconfirmed or not row.rejoin & Rejoin.AT_FAULT
-        return age < DOUBT_SECONDS and is_in_doubt
+        # After a wrong date, versions are ahead of the clock.
+        age = abs(self._context.wall_ns - time_of(row.dead_version)) / 1e9
+        return age < DOUBT_SECONDS and self._store.backups.may_be_alive(row)
 
     def _update_hosts(self, running: set[int]) -> None:
         """Keep a record of each host, with the backups that it has from before."""
@@ -219,18 +219,11 @@ class BackupPlan:
                 self._context.run(self._unlist(store))
             elif host_id in known:
                 self.backups[host_id] = known[host_id]
-                if row is not None and row.is_dead:
-                    self._context.run(self._skip_later(store))
             elif row is not None:
                 flow = FlowControl(self._context, self._bandwidth)
                 new = BackupHost(host_id, table, row, len(self._store.segments), flow)
                 self.backups[host_id] = new
                 self._resume(new, listing)
-
-    def _skip_later(self, store: int) -> Task[bool]:
-        """Skip a host after this poll: a skip can finish at once, and then polls."""
-        yield 0.0
-        return (yield from self._terms.skip(store))
 
     def _resume(self, backup: BackupHost, listing: Listing) -> None:
         """Take over the backups that a sibling has listed for a host."""
@@ -248,7 +241,8 @@ class BackupPlan:
 
     def _unlist(self, store: int) -> Task[None]:
         """Forget the backups on a host that is gone, once every host knows that."""
-        is_skipped = yield from self._skip_later(store)
+        yield 0.0  # A skip can finish at once, and then polls.
+        is_skipped = yield from self._terms.skip(store)
         table = self._store.backups
         row = table.find_row(store)
         if is_skipped and row is not None and host_id_of(store) not in self.backups:
@@ -291,17 +285,13 @@ class BackupPlan:
             for partition in done:
                 table.end_inheritance(partition)
 
-    def forget_offered(self, store: int) -> None:
-        """Start over the backups that lack a write, and do not follow the log yet."""
-        table, backup = self._store.backups, self.backups.get(host_id_of(store))
-        if backup is not None:
-            backup.forget(backup.offered.copy())
-            backup.require_review()
-            listing = table.list_backups(inherited=True)
-            for partition in set[int]().union(
-                *(listing.get((store, g), ()) for g in BackupState)
-            ):
-                table.inherit(partition, backup.row, BackupState.FILLING)
+    def may_finish_repair(self, backup: BackupHost) -> bool:
+        """Return whether only the log is due. Inherited backups do not get it yet."""
+        table = self._store.backups
+        return backup.may_finish_repair and (
+            table.term == self._heads_term
+            or all(s != backup.store_id for s, _ in table.list_backups(inherited=True))
+        )
 
     def _choose_targets(self, floors: bytes) -> None:
         """Find the final backup host of each partition that is here to stay."""

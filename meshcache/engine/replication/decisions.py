@@ -17,7 +17,7 @@ class SkipEvidence(NamedTuple):
     """What an owner knows once it has announced a term without a silent backup.
 
     Attributes:
-        is_backup_at_fault: it is dead, the term has failed, or no third host exists.
+        is_backup_at_fault: the term has failed, or no third host exists.
         has_heard_others: some third host has confirmed the term.
         needs_witness: the other hosts could have replaced this owner.
     """

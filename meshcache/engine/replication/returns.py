@@ -15,6 +15,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, final
 
+from meshcache.clock import time_of
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.fences import FenceState, begin_return, end_return
@@ -25,7 +26,7 @@ from meshcache.engine.replication.backfills import Backfills
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.engine.tasks import Task
 from meshcache.model import host_id_of
-from meshcache.store.backups import Rejoin
+from meshcache.store.backups import HostRow, Rejoin
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -75,11 +76,20 @@ class Returns:
             is_confirmed = not manager.store.backups.unconfirmed_loss
             has_others = is_confirmed and row.rejoin & Rejoin.AT_FAULT
             side = self._list_side() if has_others else {me}
-            begin_return(row, is_at_fault=len(side) > 1)
+            if len(side) > 1:
+                begin_return(row, Rejoin.AT_FAULT)
+            else:
+                is_equal = is_confirmed and self._has_kept_running(row)
+                begin_return(row, Rejoin.UNMERGED if is_equal else 0)
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )
             self._context.run(self._tell(store, request))
+
+    def _has_kept_running(self, row: HostRow) -> bool:
+        """Return False if a dead host has restarted, and so serves nothing yet."""
+        nodes = self._cluster.peers.list_on_host(host_id_of(row.store))
+        return any(node.member.epoch < time_of(row.dead_version) for node in nodes)
 
     def _tell(self, store: int, request: partial[HostReplaced]) -> Task[None]:
         context, cluster = self._context, self._cluster
@@ -113,6 +123,7 @@ class Returns:
     def _stop_serving(self, route: Route, message: HostReplaced) -> Task[None]:
         context, manager, peers = self._context, self._manager, self._cluster.peers
         refusal = Refused(message.rid, Reason.TIMED_OUT)
+        sender = host_id_of(message.store)
         # 1. The sender replaced this host, and promoted its backups.
         # 2. This host returns, and still lists those backups.
         # 3. The partitions that the sender releases would pass for them.
@@ -122,11 +133,15 @@ class Returns:
         others -= self._cluster.fences.list_new_hosts()  # They took no side.
         own_side = 1 + sum(bool(peers.list_usable(host_id_of(s))) for s in others)
         was_paused = context.now >= manager.store.shared.trusted_until
-        if message.store not in manager.ownership.hosts():
+        must_stop = was_paused or len(message.side) > own_side
+        # A host that withdraws or drains is never listed, and its handover would wait.
+        weights = {node.member.weight for node in peers.list_on_host(sender)}
+        is_awaited = must_stop or weights != {0}
+        if is_awaited and message.store not in manager.ownership.hosts():
             # This host has not listed the sender yet. It would claim its dormant
             # partitions from nobody, and serve them again.
             context.reply(route, refusal)
-        elif was_paused or len(message.side) > own_side:
+        elif must_stop:
             # A backup host that is still away may have taken over too, and then died.
             listed = manager.ownership.hosts().keys()
             for store in {s for s, _ in manager.store.backups.list_backups()} - listed:

@@ -21,7 +21,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash, partition_of
 from meshcache.model import store_of
-from meshcache.store.backups import BackupState
+from meshcache.store.backups import BackupState, Rejoin
 from meshcache.store.changes import (
     NOT_OURS,
     TOO_LARGE,
@@ -196,6 +196,7 @@ def read_current(
     word, torn = store.shared.floors[partition], segment.torn
     if store.holds(hashed):  # It has just taken the partition over.
         is_trusted = now < store.shared.trusted_until
+        is_trusted &= not _has_taken_over_alone(manager, partition)
         return (is_trusted and store.get(key, hashed, now)) or False
     owner = next(
         (s for s in terms if manager.recovery.ledger.is_sender(partition, s)), 0
@@ -216,6 +217,16 @@ def read_current(
     segment = store.segments[hashed >> store.shift]
     is_disturbed = store.shared.floors[partition] != word or segment.torn != torn
     return False if is_disturbed else entry
+
+
+def _has_taken_over_alone(manager: PartitionManager, partition: int) -> bool:
+    """Return whether this host heard no other when it replaced a partition's owner.
+
+    It may then be the one that was cut off, and that owner may have gone on writing.
+    """
+    lost = manager.recovery.lineage.find_lost_owner(partition)
+    row = manager.store.backups.find_row(lost)
+    return bool(row and row.lost_version and not row.rejoin & Rejoin.AT_FAULT)
 
 
 def limit_reply(context: Context, items: Iterable[ReplyItem]) -> Iterator[ReplyItem]:

@@ -27,7 +27,7 @@ from meshcache.engine.cluster.clocks import record_time, translate_time
 from meshcache.engine.cluster.peers import PATIENCE_SHARE
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.model import State, host_id_of
+from meshcache.model import State, host_id_of, store_of
 from meshcache.operations.lookups import Keys
 from meshcache.operations.remote.retry import (
     MIN_BYTES_PER_SECOND,
@@ -99,11 +99,8 @@ def update_backups(
     A key is added to *doubtful* if its owner has failed before that was done. For
     writes that *are_conditional*, this host has failed too if it is cut off.
     """
-    if unnamed := [each for each in writes if each.hosts is None]:
-        outcome = yield ops.GuessBackups(tuple(each.hashed for each in unnamed))
-        if isinstance(outcome, ops.BackupHosts):
-            for each, stores in zip(unnamed, outcome.stores, strict=True):
-                each.hosts = [store for store in stores if store != each.owner]
+    if unnamed := [each for each in writes if _is_unnamed(runtime, each)]:
+        yield from _guess_backups(runtime, unnamed)
     _add_own_backup(runtime, writes)
     if unread := [each for each in writes if each.must_read and each.hosts]:
         yield from _read_values(runtime, unread, doubtful)
@@ -128,7 +125,7 @@ def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
     if write.owner != mine:
         _add_own_backup(runtime, writes)
     if not (write.version and write.hosts):
-        return ()
+        return None if write.version and _is_unnamed(runtime, write) else ()
     if write.must_read or len(write.hosts) > 1:
         return None
     host, now = write.hosts[0], monotonic()
@@ -265,6 +262,29 @@ def _send_or_skip(
                 groups[owner, host] = missed
         if groups:
             yield MAX_RETRY_DELAY
+
+
+def _is_unnamed(runtime: Runtime, write: ExecutedWrite) -> bool:
+    """Return whether this host must guess the backups of a write.
+
+    Another owner that names none may be failing, and have given them up by itself.
+    """
+    shared = runtime.store.shared
+    is_doubted = write.owner != shared.host and shared.host_count > 1
+    return write.hosts is None or (is_doubted and not write.hosts)
+
+
+def _guess_backups(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> Steps[None]:
+    """Name the hosts that would take over from the owners, by this node's tables."""
+    outcome = yield ops.GuessBackups(tuple(each.hashed for each in writes))
+    if not isinstance(outcome, ops.BackupHosts):
+        return
+    for each, stores in zip(writes, outcome.stores, strict=True):
+        # An owner that has withdrawn is followed by the assigned one.
+        heir = runtime.table.host_ids[each.hashed >> PARTITION_SHIFT]
+        heirs = [store_of(heir)] if heir and each.hosts is not None else []
+        named = dict.fromkeys([*stores, *heirs])
+        each.hosts = [store for store in named if store != each.owner]
 
 
 def _add_own_backup(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:

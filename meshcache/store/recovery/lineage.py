@@ -166,6 +166,10 @@ class Lineage:
             if versions[partition] < version:
                 stores[partition], versions[partition] = store, version
 
+    def find_lost_owner(self, partition: int) -> int:
+        """Return the store id of a partition's gap; 0 if it has none."""
+        return self._gap_versions[partition] and self._gap_stores[partition]
+
     def clear_gaps(self, partitions: Iterable[int]) -> None:
         """Forget the gaps of partitions that come with another host's history."""
         versions = self._gap_versions

@@ -12,6 +12,7 @@ from meshcache.engine.cluster.fences import (
     record_backlog_end,
 )
 from meshcache.engine.partitions.ownership import Ownership
+from meshcache.store.backups import Rejoin
 from tests.engine.calls import start
 
 pytestmark = pytest.mark.slow
@@ -43,7 +44,7 @@ class Pair:
         self.manager.outbox.cursors.write(met._replace(synced=False))
 
     def list_again(self):
-        begin_return(self.row, is_at_fault=True)
+        begin_return(self.row, Rejoin.AT_FAULT)
         self.row.dead_version = 0
         self.meet(lost_at=1.0)
 

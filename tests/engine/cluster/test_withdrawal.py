@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from meshcache.config.timers import DOUBT_SECONDS
 from meshcache.engine.cluster.withdrawal import FAILURE_WINDOW, FIRST_ABSENCE
 from meshcache.hashing import PARTITIONS
 from tests.engine.calls import KEYS, OLD, bind, call, settle, start
@@ -219,7 +220,7 @@ def test_a_host_returns_if_one_other_dies_and_the_last_shuts_down(world, delay):
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
-def test_a_host_returns_after_the_witness_timeout_if_all_others_die(world):
+def test_a_host_returns_early_if_all_others_die(world):
     mesh = fill(start(world, replicas=1, witness_timeout=3))
     stutter(mesh, 2)
     settle(mesh)
@@ -228,7 +229,7 @@ def test_a_host_returns_after_the_witness_timeout_if_all_others_die(world):
     mesh.stop_host("host-0")
     mesh.stop_host("host-1")
 
-    await_return(mesh, FIRST_ABSENCE / 2)
+    await_return(mesh, 2 * DOUBT_SECONDS)  # That is less than its absence.
     assert 1 == call(mesh, SICK, "aincr", "visits")
 
 

@@ -493,13 +493,14 @@ def test_a_change_for_the_backup_does_not_replace_a_value_that_is_served(manager
     assert b"old" == read(manager)
 
 
-@pytest.mark.parametrize(("was_parted", "kept"), [(False, b"old"), (True, None)])
-def test_only_a_new_host_keeps_its_entries_until_a_merge_ends(
-    manager, merge, was_parted, kept
+@pytest.mark.parametrize("was_parted", [False, True])
+@pytest.mark.parametrize(("has_company", "kept"), [(True, b"old"), (False, None)])
+def test_only_a_host_with_company_keeps_its_entries_until_a_merge_ends(
+    manager, merge, was_parted, has_company, kept
 ):
     me, release = manager.store.shared.host, release_rewritten(manager)
     manager.ownership.replication_enabled = True
-    finish(manager.update_hosts({8: 1}, ()))
+    finish(manager.update_hosts({8: 1} if has_company else {}, ()))
     gaps = tuple(
         HistoryGap(version=1, store=lost, missed=True, partitions=pack([PARTITION]))
         for lost in (me, 8) * was_parted
