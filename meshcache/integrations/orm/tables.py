@@ -133,6 +133,12 @@ class Record:
             | {EVERY_TABLE: ANY_TABLE}
         )
 
+    def has_any(self, tables: Collection[str]) -> bool:
+        """Return whether a load has read one of *tables*."""
+        if ANY_TABLE in tables:
+            return bool(self.readings)
+        return not self.by_table.keys().isdisjoint(tables)
+
     def encode(self) -> bytes:
         """Return it as JSON, with the tables of each function and use."""
         functions = defaultdict[str, dict[str, list[str]]](dict)
@@ -183,7 +189,7 @@ class TableRecord:
         self._completed_for = b""
         self.written: Written | None = None
         self._trusted: Record | None = None
-        self._was_empty = False
+        self._was_empty: bool | None = None
 
     def attach(self) -> Runtime | None:
         """Return the node's runtime. A commit must not fail for want of one."""
@@ -274,8 +280,13 @@ class TableRecord:
 
     @property
     def is_unused(self) -> bool:
-        """Whether nothing has shown this process that any load reads tables."""
-        return self._was_empty and not self.is_needed
+        """Whether this process has no `depends_on`, and has found the record empty."""
+        return self._was_empty is True and not self.is_needed
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether something has shown this process that loads read tables."""
+        return self.is_needed or self._was_empty is False
 
     def glance(self, runtime: Runtime) -> Steps[Record | None]:
         """Return a record that `is_unused`, unless that takes a wait.
@@ -416,9 +427,9 @@ def may_be_read(tables: Collection[str]) -> bool:
     """Return False if it is known at once that no load has read one of *tables*."""
     for each in list_records():
         record = each.get_near_copy()
-        if record is None or not record.by_table.keys().isdisjoint(tables):
+        if record is None or record.has_any(tables):
             return True
-    return ANY_TABLE in tables
+    return False
 
 
 @final

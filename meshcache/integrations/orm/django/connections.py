@@ -109,6 +109,9 @@ class Tracker:
             return
         if get_load() is not None:
             self._record_read(text, statement)
+        if statement.write is not None and self._connection.autocommit:
+            for write in transaction.prepare_statement(statement.write, get_schema()):
+                write()
         if is_open and transaction.snapshot is None:
             if has_unprepared_records() and self._keeps_snapshot():
                 for write in list_preparations():
@@ -173,14 +176,15 @@ class Tracker:
     @contextmanager
     def follow(self, text: str, statement: Statement) -> Iterator[None]:
         """Follow a statement that the block runs."""
-        self.begin_statement(text, statement)
-        try:
-            yield
-        except BaseException:
-            self.transaction.lose_writes()
-            raise
-        finally:
-            self.end_statement(statement.write, None)
+        with self.transaction:
+            self.begin_statement(text, statement)
+            try:
+                yield
+            except BaseException as error:
+                self.transaction.record_failure(error)
+                raise
+            finally:
+                self.end_statement(statement.write, None)
 
     def apply_if_committed(self) -> None:
         """Invalidate now, unless a transaction is open."""
@@ -242,18 +246,19 @@ def _wrap_execute(execute: Method) -> Method:
         tracker = get_tracker(connection)
         text, statement = tracker.parse(sql, cursor.cursor)
         write, count = statement.write, None
-        tracker.begin_statement(text, statement)
-        try:
-            result = execute(cursor, sql, params, many, executor)
-            if write is not None and ";" not in text and not many:
-                count = _count_rows(write, cursor.cursor)
-            result = finish_write(cursor, result) if write else result
-        except BaseException:
-            tracker.transaction.lose_writes()
-            raise
-        finally:
-            if write is not None or not connection.autocommit:
-                tracker.end_statement(write, count)
+        with tracker.transaction:
+            tracker.begin_statement(text, statement)
+            try:
+                result = execute(cursor, sql, params, many, executor)
+                if write is not None and ";" not in text and not many:
+                    count = _count_rows(write, cursor.cursor)
+                result = finish_write(cursor, result) if write else result
+            except BaseException as error:
+                tracker.transaction.record_failure(error)
+                raise
+            finally:
+                if write is not None or not connection.autocommit:
+                    tracker.end_statement(write, count)
         return result
 
     return follow_statement
@@ -320,14 +325,20 @@ def _wrap_getattr(get_attribute: Method) -> Method:
 
 def _wrap_commit(commit: Method) -> Method:
     def follow_commit(connection: Any) -> None:
-        tracker, committed = get_tracker(connection), False
-        try:
+        if connection.in_atomic_block:  # Django refuses.
             commit(connection)
-            committed = True
-        finally:
-            # Django refuses to commit within `atomic`. After any other failure
-            # the outcome is unknown.
-            if not connection.in_atomic_block:
+            return
+        tracker, committed = get_tracker(connection), False
+        with tracker.transaction:
+            for write in tracker.transaction.prepare_commit():
+                write()
+            try:
+                commit(connection)
+                committed = True
+            except BaseException as error:
+                tracker.transaction.record_failure(error)
+                raise
+            finally:  # After a failure, the outcome is unknown.
                 tracker.end_transaction(committed=committed)
 
     return follow_commit

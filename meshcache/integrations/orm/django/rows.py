@@ -125,13 +125,15 @@ def _imitate_row(dependency: Dependency, model: Any, using: str, key: Any) -> An
 
 @contextmanager
 def _reporting(tracker: Tracker, report: RowReport) -> Iterator[None]:
-    outer, tracker.report = tracker.report, report
-    try:
-        yield
-    finally:
-        tracker.report = outer
-        # Inside a delete, a receiver's save is in the transaction of that delete.
-        tracker.apply_if_committed()
+    outer = tracker.report
+    with tracker.transaction:
+        try:
+            tracker.report = report
+            yield
+        finally:
+            tracker.report = outer
+            # Inside a delete, a receiver's save is in the transaction of that delete.
+            tracker.apply_if_committed()
 
 
 # --- saves and updates ---------------------------------------------------------------

@@ -142,27 +142,42 @@ def _wrap_execute(execute: Method) -> Method:
             sql = _render(sql, context.cursor)
         statement = parse_statement(sql, dialect.name)
         transaction = open_transaction(connection)
+        run = partial(execute, connection, dialect, context, *args)
         if statement is PLAIN_READ and get_load() is None:
-            is_single = False
             track_writer(transaction)
             if transaction.snapshot is None:
                 _prepare_snapshot(connection, transaction)
                 transaction.snapshot = take_snapshot()
-        else:
-            is_single = _begin_statement(connection, context, sql, statement)
+        elif _begin_statement(connection, context, sql, statement) and statement.write:
+            return _commit_statement(run, statement.write, dialect)
         try:
-            result = execute(connection, dialect, context, *args)
-            if is_single and statement.write and dialect.name == "sqlite":
-                _finish_write(result)
+            return run()
         except BaseException:
             transaction.lose_writes()
             raise
-        finally:
-            if is_single and statement.write is not None:
-                _commit_statement(statement.write)
-        return result
 
     return follow_statement
+
+
+def _commit_statement(
+    run: Callable[[], Any], write: WrittenTables, dialect: Any
+) -> Any:
+    """Run a write that commits by itself, and then invalidate even if it failed."""
+    single = Transaction()
+    with single:
+        for each in single.prepare_statement(write, get_schema()):
+            run_write(each)
+        single.record_write(write, get_schema())
+        try:
+            result = run()
+            if dialect.name == "sqlite":
+                _finish_write(result)
+        except BaseException as error:
+            single.record_failure(error)
+            raise
+        finally:
+            finish(single, lambda: None, commits=True)
+    return result
 
 
 def _finish_write(result: Any) -> None:
@@ -240,12 +255,6 @@ def _keeps_snapshot(connection: Connection, transaction: Transaction) -> bool:
     return keeps_snapshot(level) or _HAS_SET_SNAPSHOT in connection.info
 
 
-def _commit_statement(write: WrittenTables) -> None:
-    statement = Transaction()
-    statement.record_write(write, get_schema())
-    finish(statement, lambda: None, commits=True)
-
-
 # --- transactions --------------------------------------------------------------------
 
 
@@ -308,14 +317,20 @@ def finish(transaction: Transaction, end: Callable[[], None], *, commits: bool) 
         _await(_afinish(transaction, end, commits=commits))
         return
     committed = False
-    try:
-        end()
-        committed = commits
-    finally:
-        if is_async and transaction.has_work():  # A load has read its table meanwhile.
-            _await(_afinish(transaction, lambda: None, commits=committed))
-        else:
-            transaction.apply(committed=committed)
+    with transaction:
+        for write in transaction.prepare_commit() if commits else ():
+            run_write(write)
+        try:
+            end()
+            committed = commits
+        except BaseException as error:
+            transaction.record_failure(error)
+            raise
+        finally:
+            if is_async and transaction.has_work():  # A load has just read its table.
+                _await(_afinish(transaction, lambda: None, commits=committed))
+            else:
+                transaction.apply(committed=committed)
 
 
 async def _afinish(
@@ -333,12 +348,18 @@ async def _afinish(
 
     async def end_and_invalidate() -> None:
         committed = False
-        try:
-            await util.greenlet_spawn(end)
-            committed = commits
-        finally:
-            answered.set_result(None)
-            await transaction.aapply(committed=committed)
+        with transaction:
+            try:
+                for write in transaction.prepare_commit() if commits else ():
+                    await write.arun()
+                await util.greenlet_spawn(end)
+                committed = commits
+            except BaseException as error:
+                transaction.record_failure(error)
+                raise
+            finally:
+                answered.set_result(None)
+                await transaction.aapply(committed=committed)
 
     task = loop.create_task(end_and_invalidate())
     _tasks.add(task)
