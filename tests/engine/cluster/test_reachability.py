@@ -6,6 +6,7 @@ import pytest
 
 from meshcache.engine.cluster.joining import BOOTSTRAP_TIMEOUT
 from meshcache.engine.cluster.reachability import SILENCE_SECONDS
+from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, stats
 
@@ -69,6 +70,24 @@ def test_deletes_pass_a_broken_link_through_a_third_host(world):
     mesh.simulator.heal()
     mesh.simulator.advance(5.0)
     assert 0 == stats(mesh, 0)["hosts_unreachable"]
+
+
+def test_a_broadcast_does_not_wait_for_a_link_that_is_known_to_be_broken(world):
+    mesh = fill(world(), nodes=3, hosts=3)
+    mesh.simulator.partition([0], [1])
+    call(mesh, 0, "ainvalidate_tags", "unused")
+    mesh.simulator.advance(SILENCE_SECONDS + 5)
+    began = mesh.simulator.now
+
+    with pytest.raises(PeerUnavailable):
+        call(mesh, 0, "ainvalidate_tags", "red", mode="raise")
+
+    assert mesh.simulator.now - began < 0.25
+    mesh.simulator.advance(1.0)
+    assert [0, 0] == [count_old(mesh, node) for node in (1, 2)]
+    mesh.simulator.heal()
+    mesh.simulator.advance(5.0)
+    call(mesh, 0, "ainvalidate_tags", "red", mode="raise")
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
