@@ -12,7 +12,7 @@ from meshcache.codec.failure import Failure
 from meshcache.store.generations import NearStamp
 from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import LoadLease
-from meshcache.wire.requests import encode_change
+from meshcache.wire.requests import RunningLoad, encode_change
 
 
 class Tier(StrEnum):
@@ -32,7 +32,8 @@ class LoadKey(NamedTuple):
     With a `loader` name, the owner may run the loader. `chain` has the hashes of the
     keys whose loaders enclose this call. `timeout` limits the wait. Only a version
     above `newer_than` is accepted. `tags` are the hashes of the value's tags.
-    After a `wait_timeout` other than 0, a waiter runs the loader itself.
+    After a `wait_timeout` other than 0, a waiter runs the loader itself. A key of a
+    batch waits only for the load that is `awaited`, and is `Busy` if it finds another.
     """
 
     key: bytes
@@ -45,6 +46,12 @@ class LoadKey(NamedTuple):
     newer_than: int = 0
     tags: tuple[int, ...] = ()
     wait_timeout: float = 0.0
+    awaited: RunningLoad | None = None
+
+    @property
+    def has_new_enough_load(self) -> bool:
+        """Whether the load that is `awaited` began after the call."""
+        return self.awaited is not None and self.awaited.is_new_enough
 
     @property
     def max_wait(self) -> float:
@@ -99,9 +106,13 @@ class OwnerChanged(NamedTuple):
 class TimedOut(NamedTuple):
     """The load took longer than the caller would wait."""
 
+    load: RunningLoad | None = None
+
 
 class Busy(NamedTuple):
     """A key of a batch is being loaded. Complete all leases before waiting for it."""
+
+    load: RunningLoad | None = None
 
 
 class Unanswered(NamedTuple):

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 from meshcache.codec.failure import Failure
 from meshcache.model import NodeId
 from meshcache.results import (
+    Busy,
     Granted,
     LoadFailed,
     OwnerChanged,
@@ -314,6 +315,7 @@ Outcome: TypeAlias = (
     | LoadFailed
     | TimedOut
     | OwnerChanged
+    | Busy
     | WriteResults
     | TableDigests
     | Reports

@@ -634,7 +634,12 @@ segment_take(PyObject *object, PyObject *const *given, Py_ssize_t count)
         if (row >= 0) {
             if (segment_stands(self, row, &of, 0, tags, tagged))
                 born = row_at(all, row)[ROW_BORN]; /* Only overdue: see Leases.successor. */
-            leases_end(all, row);
+            uint64_t *words = row_at(all, row);
+            if (is_waited_for(words) && words[ROW_UNTIL] >= now &&
+                leases_alive(all, words[ROW_HOLDER]))
+                store(words + ROW_KEY, 0); /* Its result may be new enough for its waiters. */
+            else
+                leases_end(all, row);
         }
         if (!born)
             born = segment_stamp(self, partition, of.wall);

@@ -25,6 +25,9 @@ ANY: Final = 2**64 - 1
 UNSHARED: Final = b"?"
 """The parcel that tells waiters to load for themselves: the value did not fit."""
 
+OUTDATED: Final = b"~"
+"""The first byte of a parcel whose value was invalidated during its load."""
+
 LEFT: Final = 0
 DONE: Final = 1
 REMOVED: Final = 2

@@ -14,7 +14,9 @@ make the search quick, each row has a *fingerprint*: a byte of the hash, or 0 if
 
 A write or a delete *detaches* the key from the row. The load may have read older data,
 so its result is not stored and no new waiter joins, but earlier waiters still receive
-it. A lease ends when its token is cleared, when it times out, or when its holder dies.
+it. The next caller also detaches a load whose tag or cache was invalidated, if that has
+waiters; `outcomes` says which of them get its result. A lease ends when its token is
+cleared, when it times out, or when its holder dies.
 """
 
 from __future__ import annotations
@@ -109,15 +111,19 @@ class LoadLeases:
         at, shared = row * ROW_WORDS, self._shared
         born = self._rows[at + Row.BORN]
         return (
-            self._rows[at + Row.UNTIL] >= now_ns
-            and born >= shared.floors[hashed >> PARTITION_SHIFT]
+            born >= shared.floors[hashed >> PARTITION_SHIFT]
             and not shared.covers_key(born, key)
             and not (
                 born < shared.words[SharedHeader.TAGGED]
                 and self._may_be_invalidated(row, born, key, tags)
             )
-            and self._alive(self._rows[at + Row.HOLDER])
+            and self.is_running(row, now_ns)
         )
+
+    def is_running(self, row: int, now_ns: int) -> bool:
+        """Return whether a load is not overdue, and its process is alive."""
+        rows, at = self._rows, row * ROW_WORDS
+        return rows[at + Row.UNTIL] >= now_ns and self._alive(rows[at + Row.HOLDER])
 
     def _may_be_invalidated(
         self, row: int, born: int, key: bytes, tags: tuple[int, ...]

@@ -496,7 +496,10 @@ class Segment:
             if leases.is_valid(row, key, hashed, 0, tags):
                 # Only overdue: see `LoadLeases.find_replacement`.
                 born = leases.version_of(row)
-            leases.end(row)
+            if leases.is_waited_for(row) and leases.is_running(row, now_ns):
+                leases.detach(row)  # Its result may be new enough for its waiters.
+            else:
+                leases.end(row)
         born = born or self._draw_version(partition, wall_ns)
         label = make_label(key, tags)
         return leases.begin(hashed, now_ns, int(until * 1e9), holder, born, label)

@@ -14,6 +14,7 @@ from functools import cache as remember
 from functools import partial
 from time import monotonic
 
+from meshcache import tag
 from meshcache.codec.keys import full_key
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.hashing import key_hash
@@ -55,6 +56,10 @@ WEIGHTS = {
 EXTENT_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.1, "cache": 0.1}
 SHAPED_SHARE = 0.35
 """The share of the bursts that use counters, locks or a gateway."""
+BUSY_SHARE = 0.1
+"""The share of the bursts that read and write a busy table. Its results are mostly
+invalidated as they load, by a tag that only the loader names, as with `depends_on`."""
+BUSY_READS = "get_or_load", "get_or_load_many", "nested"
 
 
 def choose_write(rng, shape):
@@ -76,8 +81,17 @@ def choose_shaped_burst(rng):
         yield kind, shape, list_keys(kind, key)
 
 
+def choose_busy_burst(rng):
+    read = rng.choice(BUSY_READS)
+    for kind in *[read] * rng.randrange(2), "invalidate_tags", read:
+        yield kind, "busy", list_keys(kind, 0)
+
+
 def choose_burst(rng, *, is_task):
     """Yield the kind, cache and keys of a few calls, most of them for one key."""
+    if rng.random() < BUSY_SHARE:
+        yield from choose_busy_burst(rng)
+        return
     if rng.random() < SHAPED_SHARE:
         yield from choose_shaped_burst(rng)
         return
@@ -131,24 +145,40 @@ def identify_values(cache, found):
     return values
 
 
+def query(cache, key):
+    if cache == "busy":
+        tag(f"busy{key % TAGS}")
+    return make_value(cache, key, loaded_at=monotonic())
+
+
+def choose_delay(cache):
+    return max(LOAD_SECONDS) if cache == "busy" else random.choice(LOAD_SECONDS)
+
+
 def load(cache, key):
-    value = make_value(cache, key, loaded_at=monotonic())
-    time.sleep(random.choice(LOAD_SECONDS))
+    value = query(cache, key)
+    time.sleep(choose_delay(cache))
     return value
 
 
 async def aload(cache, key):
-    value = make_value(cache, key, loaded_at=monotonic())
-    return await asyncio.sleep(random.choice(LOAD_SECONDS), value)
+    return await asyncio.sleep(choose_delay(cache), query(cache, key))
+
+
+def query_many(cache, names):
+    return {
+        n: query(cache, key) for key, n in number_keys({n: n for n in names}).items()
+    }
 
 
 def load_many(cache, names):
-    keys = {name: key for key, name in number_keys({n: n for n in names}).items()}
-    return {n: make_value(cache, key, loaded_at=monotonic()) for n, key in keys.items()}
+    values = query_many(cache, names)
+    time.sleep(choose_delay(cache) if cache == "busy" else 0)
+    return values
 
 
 async def aload_many(cache, names):
-    return await asyncio.sleep(random.choice(LOAD_SECONDS), load_many(cache, names))
+    return await asyncio.sleep(choose_delay(cache), query_many(cache, names))
 
 
 def make_target(call: Call) -> Target:
@@ -249,8 +279,8 @@ class Client:
         )
 
     async def nested(self, call):
-        """Load a result through another from the cache "tagged", with its tag."""
-        outer, (key,) = self._get_cache("outer"), call.keys
+        """Load a result through another from the call's cache, with its tag."""
+        outer, (key,) = self._get_cache(f"outer {call.cache}"), call.keys
         method = outer.aget_or_load if self.is_task else outer.get_or_load
         middle = partial(method, ("middle", key), self._make_load(call))
         value = await self._invoke(outer, "get_or_load", key, middle)

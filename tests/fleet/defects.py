@@ -8,6 +8,7 @@ import random
 from meshcache import Cache, Node, native
 from meshcache.operations.remote import copies
 from meshcache.runtime import detached
+from meshcache.store.outcomes import AwaitedLoads
 
 
 def skip_copies():
@@ -26,6 +27,18 @@ def skip_deletes():
 
 def skip_tags():
     Cache.invalidate_tags = lambda *_: None
+
+
+def share_first_loads():
+    """A waiter takes the invalidated result of a load that began before its call."""
+    join = AwaitedLoads.join
+
+    def join_and_trust(self, *args):
+        may_wait = join(self, *args)
+        self.is_new_enough = True
+        return may_wait
+
+    AwaitedLoads.join = join_and_trust
 
 
 def abandon_cancelled():
@@ -86,6 +99,7 @@ DEFECTS = {
         skip_handover,
         skip_deletes,
         skip_tags,
+        share_first_loads,
         abandon_cancelled,
         count_twice,
         add_always,

@@ -89,3 +89,15 @@ def test_planted_defects_are_reported(tmp_path):
             break
 
     assert set() == unreported
+
+
+@pytest.mark.release
+def test_sharing_the_first_load_of_a_busy_table_is_reported(tmp_path):
+    """Among the other defects, `skip_tags` would break the same rule."""
+    done = run_checker(tmp_path, "--seconds 0 --defects share_first_loads")
+
+    assert 1 == done.returncode
+    (report,) = tmp_path.glob("*/report")
+    lines = report.read_text().splitlines()
+    old = [line for line in lines if line.startswith("old value after invalidate_tags")]
+    assert any(" busy[0] " in line for line in old)

@@ -426,6 +426,8 @@ class RequestHandler:
                 context.counters.leases += 1
                 record_holder(store, hashed, found, caller, route, request.number)
                 yield LEASED, encode_lease(found), store.shared.host, generation, 0.0
+            elif isinstance(found, LoadLease):
+                yield BUSY, encode_lease(found), store.shared.host, generation, 0.0
             else:
                 yield BUSY, b"", 0, generation, 0.0
 

@@ -17,7 +17,13 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.remote_leases import list_own_leases
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import LoadLease
-from meshcache.wire.requests import LEASED, LEASING_KINDS, decode_lease, decode_want
+from meshcache.wire.requests import (
+    LEASED,
+    LEASING_KINDS,
+    LOAD,
+    decode_lease,
+    decode_want,
+)
 
 Result = TypeVar("Result")
 
@@ -32,15 +38,17 @@ class LeaseClaims:
         silent: the stores that have not taken a result in time. The call leaves their
             other leases to the engine, so that a batch waits only once.
         has_waited: whether it has waited for another caller or another host.
+        is_late: whether it has waited in vain for a load during which tags were
+            invalidated. It then waits for no other load that began before its call.
     """
 
-    __slots__ = ("_requests", "ended", "has_waited", "local", "silent")
+    __slots__ = ("_requests", "ended", "has_waited", "is_late", "local", "silent")
 
     def __init__(self) -> None:
         self.local: list[tuple[bytes, int, float]] = []
         self.ended: list[LoadLease | None] = []
         self.silent: tuple[int, ...] = ()
-        self.has_waited = False
+        self.has_waited = self.is_late = False
         self._requests: list[PeerRequest] = []
 
     def watch(self, steps: Steps[Result]) -> Steps[Result]:
@@ -54,6 +62,10 @@ class LeaseClaims:
         except StopIteration as done:
             result: Result = done.value
             return result
+
+    def has_met_remote_load(self) -> bool:
+        """Return whether its last request was one that waits for a load."""
+        return bool(self._requests) and self._requests[-1].kind == LOAD
 
     def release(self, runtime: Runtime) -> None:
         """Pass each lease on to a waiter, and cancel the unanswered requests."""

@@ -28,7 +28,13 @@ from meshcache.codec.envelope import Envelope, Kind
 from meshcache.codec.failure import ABSENT_FAILURE, encode_failure
 from meshcache.errors import PeerUnavailable
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.loads.lease import Absent, PendingLoad, acquire, fail_loads
+from meshcache.operations.loads.lease import (
+    MIN_WAIT,
+    Absent,
+    PendingLoad,
+    acquire,
+    fail_loads,
+)
 from meshcache.operations.reads import UNSTORED, CachedValue
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import Steps
@@ -39,8 +45,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.record import Entry
 from meshcache.wire.messages import Change, Verb
 
-MIN_WAIT: Final = 0.001
-"""The shortest `wait_timeout`, since 0 is off."""
 MARKER_MS: Final = 5000
 HEAD_START: Final = 0.02
 """Seconds for which a reader of a marker leaves the second lease to its writer."""
@@ -72,6 +76,7 @@ def move_result(
     yield from first.store_encoded(marker.wrap(), MARKER_MS)
     newer_than = lease.version if op.key == first.op.key else 0
     op = op._replace(loader="", args=b"", wait_timeout=MIN_WAIT, newer_than=newer_than)
+    op = op._replace(awaited=None)
     found = yield from acquire(region, runtime, op, first.claims)
     if isinstance(found, Granted) and found.lease is not None:
         second = replace(first, near_key=near_key, policy=policy, granted=found, op=op)

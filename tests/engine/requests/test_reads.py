@@ -123,7 +123,9 @@ def test_a_key_of_another_host_is_redirected(host):
 def test_one_caller_gets_the_lease_and_the_other_its_value(host):
     status, lease = host.take()
     assert LEASED == status
-    assert (BUSY, b"") == host.take(OTHER, by=b"two")
+    status, running = host.take(OTHER, by=b"two")
+    assert BUSY == status
+    assert decode_lease(lease)._replace(version=0) == decode_lease(running)
 
     assert host.fill(lease, b"v")
     assert (HIT, b"v") == host.read()

@@ -10,7 +10,7 @@ from threading import Event
 import pytest
 
 import meshcache
-from meshcache.operations.loads import lease
+from meshcache.operations.loads import local
 from meshcache.testing import isolated, time_travel
 
 
@@ -51,7 +51,7 @@ def test_an_overdue_load_is_stored_unless_a_write_came(event, expected):
 
 @pytest.mark.slow
 def test_the_newest_waiter_takes_over_a_cancelled_load(runner, monkeypatch):
-    monkeypatch.setattr(lease, "MAX_TAKEOVER_DELAY", 0.5)  # Room for a busy machine.
+    monkeypatch.setattr(local, "MAX_TAKEOVER_DELAY", 0.5)  # Room for a busy machine.
 
     async def start(loader):
         task = asyncio.create_task(cache.aget_or_load("k", loader))

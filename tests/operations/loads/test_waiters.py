@@ -179,27 +179,6 @@ def test_each_key_of_a_killed_worker_is_loaded_once_more(
     assert [*range(200)] == sorted(loaded)
 
 
-def test_waiters_stop_taking_turns_if_each_load_is_invalidated(spot, pool, until):
-    key, cache, running, may_finish = spot.key(), spot.cache(), [], Event()
-
-    def load():
-        running.append(None)
-        may_finish.wait(3 * PATIENCE)
-
-    def have_all_started():
-        cache.invalidate_tags("t")
-        Event().wait(0.6)  # Waiters look at the lease twice a second.
-        return len(running) == 16
-
-    for _ in range(16):
-        pool.submit(cache.get_or_load, key, load, tags="t")
-    try:
-        until(lambda: spot.waiting() == 15)
-        assert any(have_all_started() for _ in range(4 * MAX_AWAITED_LOADS))
-    finally:
-        may_finish.set()
-
-
 def test_after_its_wait_timeout_a_waiter_loads_for_itself(spot, pool):
     key = spot.key()
     with held_load(pool, spot.cache().get_or_load, key, lambda: "first"):
