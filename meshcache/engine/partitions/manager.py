@@ -704,8 +704,9 @@ class PartitionManager:
     def start_precopies(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
         """Start empty replicas of partitions that this host will take over."""
         # The backup of one that was reassigned meanwhile must last until it has moved.
-        owners = self.ownership.host_ids()
-        ours = [p for p in partitions if owners[p] == self._me]
+        # An orphaned one is merged instead, because its sender may vanish again.
+        owners, is_orphaned = self.ownership.host_ids(), self._ledger.is_orphaned
+        ours = [p for p in partitions if owners[p] == self._me and not is_orphaned(p)]
         swept = yield from self._drop_replicas(ours, State.BACKUP)
         empty = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
 

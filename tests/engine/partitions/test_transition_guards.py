@@ -212,6 +212,17 @@ def test_a_precopy_that_comes_too_late_leaves_the_backup(manager):
     assert State.BACKUP is manager.store.shared.get_state(theirs)
 
 
+def test_a_precopy_leaves_a_backup_whose_sender_was_declared_dead_meanwhile(manager):
+    theirs = find_assigned(manager, OTHER_HOST)
+    manager.ownership.replication_enabled = True
+    finish(manager.start_backups([theirs], OTHER_HOST, lambda: True))
+    finish(manager.orphan_backups(OTHER_HOST, 1, CLOCK.wall_ns, has_heard_others=True))
+    finish(manager.update_hosts({}, [OTHER_HOST]))
+
+    assert [] == finish(manager.start_precopies([theirs]))
+    assert State.BACKUP is manager.store.shared.get_state(theirs)
+
+
 def test_a_released_partition_no_longer_waits_for_a_check(manager):
     manager.store.backups.unchecked[PARTITION] = True
 
