@@ -43,11 +43,14 @@ from meshcache.model import MISSING, UNSET, Member, State
 from meshcache.nodes import Explanation, Node, NodeState, node, start
 from meshcache.operations.bypass import bypass
 from meshcache.operations.entry import CacheEntry
+from meshcache.operations.frameworks import watch_imports as _watch_imports
 from meshcache.operations.loads.hooks import around_loads
 from meshcache.operations.lock import Lock
 from meshcache.redaction import show_keys
 from meshcache.runtime.loading.chain import tag, untracked
 from meshcache.runtime.loading.context import carry_state
+
+_watch_imports()
 
 _default_cache = Cache("memoize")
 memoize = _default_cache.memoize

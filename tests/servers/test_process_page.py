@@ -14,7 +14,7 @@ from tests.servers.two_hosts import count_by_request, is_listening, read_log
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-EVERYWHERE = {"atexit", "os.register_at_fork"}
+EVERYWHERE = {"atexit", "os.register_at_fork", "sys.meta_path"}
 FINALIZE = "multiprocessing.util.Finalize"
 CELERY = "worker_process_init worker_ready worker_process_shutdown worker_shutdown"
 WAYS = {

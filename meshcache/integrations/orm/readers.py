@@ -142,6 +142,13 @@ class TableReader:
         is_named = use is Use.ROWS or is_link
         return Reading(table, self.name if is_named else ANY_FUNCTION, use)
 
+    def find_witness(self, table: str) -> Reading:
+        """Return a reading whose tag each write to *table* invalidates."""
+        reading = self._describe(table)
+        return (
+            reading._replace(use=Use.SNAPSHOT) if reading.use is Use.ROWS else reading
+        )
+
     def describe_listed(self) -> list[Reading]:
         """Return the readings of the tables that it lists."""
         tables = {table for listing in self.listings for table in listing()}

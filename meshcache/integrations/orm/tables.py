@@ -372,6 +372,10 @@ records: Final[dict[NodeSource, TableRecord]] = {}
 """Those that the writers of this process consult, by the source of their node."""
 
 
+searched_projects: Final[set[str]] = set()
+"""The ORMs that would have opened a record if their project used `depends_on`."""
+
+
 def open_record(
     node_source: NodeSource, sender: Region | None = None, *, is_needed: bool = True
 ) -> TableRecord:
@@ -388,8 +392,8 @@ def open_record(
 def list_records() -> list[TableRecord]:
     """Return the records that a writer must consult.
 
-    A process that knows of no `depends_on` counts if its default node is running. So
-    does a disabled one, since its host's store may be used again.
+    A process that knows of no `depends_on` counts if its default node is running, or if
+    its cluster may be. So does a disabled one, as its host's store may be used again.
     """
     found = [*records.values()]
     if None not in records and (node := _find_default_node()) is not None:
@@ -402,6 +406,9 @@ def _find_default_node() -> Lifecycle | None:
     if node is None and disabled(os.environ):
         with suppress(ConfigError):
             node = default.node()
+    elif node is None and not searched_projects:
+        with suppress(ConfigError):
+            node = default.find_with_cluster()
     return node
 
 

@@ -18,7 +18,7 @@ from typing import Final
 from django.apps import apps
 from django.conf import settings
 
-from meshcache.integrations.orm.tables import open_record
+from meshcache.integrations.orm.tables import open_record, searched_projects
 from meshcache.logs import Logger
 from meshcache.memoized.identity.project import (
     describe_package,
@@ -41,6 +41,7 @@ _log: Final = Logger("meshcache.integrations")
 
 def import_dependents() -> None:
     """Import those in the packages of the project's apps, settings and URLs."""
+    searched_projects.add("django")
     for module, source in sorted(dict(_find_modules()).items()):
         open_record(None)
         try:

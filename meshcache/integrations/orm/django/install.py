@@ -12,7 +12,7 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models.signals import class_prepared
 from django.db.transaction import Atomic
 
-from meshcache.integrations.orm.django import rows
+from meshcache.integrations.orm.django import routers, rows
 from meshcache.integrations.orm.django.connections import HOOKS, get_tracker
 from meshcache.integrations.orm.django.schema import get_schema
 from meshcache.integrations.orm.hooks import (
@@ -50,8 +50,10 @@ def install() -> None:
     require_parameters(
         CursorWrapper, "_execute_with_wrappers", "self sql params many executor"
     )
-    install_hooks([*HOOKS, *rows.HOOKS])
+    install_hooks([*HOOKS, *routers.HOOKS, *rows.HOOKS])
     class_prepared.connect(get_schema.reset)
+    class_prepared.connect(routers.add_model)
+    routers.add_models()
     if settings.configured:
         for connection in connections.all(initialized_only=True):
             get_tracker(connection)

@@ -98,8 +98,8 @@ class Boundary(Enum):
     """How a statement begins or ends a transaction."""
 
     BEGIN = auto()
-    SAVEPOINT = auto()
-    """It sets or releases one, which in SQLite can begin or commit a transaction."""
+    EITHER = auto()
+    """It may begin or commit one, as SQLite's savepoints and MySQL's autocommit do."""
     SNAPSHOT = auto()
     """It takes the transaction's snapshot, without any query."""
     IMPORT = auto()
@@ -224,7 +224,8 @@ def _classify_tokens(statements: list[list[Token]], dialect: str) -> Statement:
     )
     events = list_call_events(calls)
     if not writes:
-        called_only = WrittenTables("", frozenset(), events) if events else None
+        verb = "select" if effect is Effect.READ else "call"
+        called_only = WrittenTables(verb, frozenset(), events) if events else None
         statement = statement._replace(calls=called_only)
         return PLAIN_READ if statement == PLAIN_READ else statement
     write = WrittenTables(
@@ -286,8 +287,10 @@ def _list_boundaries(tokens: Tokens, dialect: str) -> list[Boundary]:
     first = keys[0]
     second = get_token(tokens, 1).key
     is_mysql = dialect in MYSQL
-    if first in {"savepoint", "release"} and dialect == "sqlite":
-        return [Boundary.SAVEPOINT]
+    is_savepoint = first in {"savepoint", "release"} and dialect == "sqlite"
+    sets_mode = first == "set" and any("autocommit" in t.text.lower() for t in tokens)
+    if is_savepoint or (sets_mode and is_mysql):
+        return [Boundary.EITHER]
     if keys[:3] == ["set", "transaction", "snapshot"]:
         return [Boundary.IMPORT]
     if dialect not in {"postgresql", "sqlite", *MYSQL}:  # `BEGIN` opens a block there.

@@ -23,37 +23,43 @@ from sqlalchemy.engine.cursor import (
 from meshcache.integrations.orm.changes import (
     Transaction,
     list_preparations,
-    may_wait_for_rows,
     record_tables,
 )
+from meshcache.integrations.orm.databases.connections import (
+    ConnectionState,
+    prepare_boundaries,
+)
+from meshcache.integrations.orm.databases.drivers import Driver
+from meshcache.integrations.orm.databases.loads import Query, list_known_sources
 from meshcache.integrations.orm.hooks import Hook, Method
 from meshcache.integrations.orm.invalidations import BatchedWrite
 from meshcache.integrations.orm.readers import (
+    UNKNOWN_SNAPSHOT,
     Snapshot,
+    find_reading_load,
     has_unprepared_records,
     take_snapshot,
 )
 from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
+    Boundary,
     Effect,
     Statement,
     WrittenTables,
     is_in_wal_mode,
-    keeps_snapshot,
     parse_read,
     parse_statement,
     render_sql,
 )
+from meshcache.integrations.orm.sqlalchemy.binds import find_address
 from meshcache.integrations.orm.sqlalchemy.schema import get_schema
 from meshcache.operations.commits import track_writer
-from meshcache.operations.loads.row_locks import report_row_locks
 from meshcache.runtime.loading.chain import get_load
 
 STATE: Final = "_meshcache"
 """The attribute for a connection's `Transaction`, and for a session's state."""
 _ROW_REPORT: Final = "_meshcache_rows"
 """The attribute for the running statement, if its rows are reported."""
-_HAS_SET_SNAPSHOT: Final = "meshcache_snapshot"
 
 _ENDINGS: Final = "commit", "commit_twophase", "rollback", "rollback_twophase"
 _CANCEL_GRACE: Final = 2.0
@@ -103,7 +109,22 @@ def _get_isolation(connection: Connection) -> Any:
 
 def is_autocommit(connection: Connection) -> bool:
     """Return whether the database commits each statement."""
-    return str(_get_isolation(connection)).upper() == "AUTOCOMMIT"
+    if str(_get_isolation(connection)).upper() != "AUTOCOMMIT":
+        return False
+    is_connected = not (connection.closed or connection.invalidated)
+    return not (is_connected and _get_state(connection).has_begun)
+
+
+def _get_state(connection: Connection) -> ConnectionState:
+    """Return the state of the driver's connection, which stays with it in the pool."""
+    pooled = connection.connection
+    state: ConnectionState | None = pooled.info.get(STATE)
+    if state is None:
+        name = connection.dialect.name
+        driver = Driver(pooled.dbapi_connection, pooled.driver_connection, name)
+        address = find_address(connection.engine)
+        state = pooled.info[STATE] = ConnectionState(driver, address)
+    return state
 
 
 def _is_in_greenlet() -> bool:
@@ -115,10 +136,12 @@ def _is_in_greenlet() -> bool:
 
 
 def record_load(
-    tables: Collection[str], snapshot: Snapshot | None, *, is_writer: bool = False
+    tables: Collection[str], snapshot: Snapshot | None, *, always_checks: bool = False
 ) -> None:
-    """Do `record_tables`, without blocking an event loop."""
-    if (write := record_tables(tables, snapshot, is_writer=is_writer)) is not None:
+    """Do `record_tables` for a session's objects, without blocking an event loop."""
+    names = list_known_sources(tables) if find_reading_load() else tables
+    write = record_tables(names, snapshot, always_checks=always_checks)
+    if write is not None:
         run_write(write)
 
 
@@ -148,8 +171,13 @@ def _wrap_execute(execute: Method) -> Method:
             if transaction.snapshot is None:
                 _prepare_snapshot(connection, transaction)
                 transaction.snapshot = take_snapshot()
-        elif _begin_statement(connection, context, sql, statement) and statement.write:
-            return _commit_statement(run, statement.write, dialect)
+        else:
+            sql, statement = _get_state(connection).resolve(sql, statement)
+            is_single = _begin_statement(connection, context, sql, statement)
+            if is_single and (write := statement.write or statement.calls):
+                run = partial(_commit_statement, run, write, connection)
+            if statement.boundaries:
+                return _cross_boundaries(run, statement, connection)
         try:
             return run()
         except BaseException:
@@ -160,23 +188,26 @@ def _wrap_execute(execute: Method) -> Method:
 
 
 def _commit_statement(
-    run: Callable[[], Any], write: WrittenTables, dialect: Any
+    run: Callable[[], Any], write: WrittenTables, connection: Connection
 ) -> Any:
     """Run a write that commits by itself, and then invalidate even if it failed."""
     single = Transaction()
+    driver = _get_state(connection).driver
+    end = partial(finish, single, lambda: None, commits=True)
     with single:
         for each in single.prepare_statement(write, get_schema()):
             run_write(each)
         single.record_write(write, get_schema())
         try:
             result = run()
-            if dialect.name == "sqlite":
+            if driver.dialect == "sqlite":
                 _finish_write(result)
         except BaseException as error:
             single.record_failure(error)
             raise
         finally:
-            finish(single, lambda: None, commits=True)
+            if not driver.follow_pipeline(end):
+                end()
     return result
 
 
@@ -201,15 +232,23 @@ def _begin_statement(
 ) -> bool:
     """Note a statement that is about to run; return whether it commits by itself."""
     transaction = open_transaction(connection)
-    effect, write = statement.effect, statement.write
-    is_single = effect is not Effect.READ and is_autocommit(connection)
+    effect = statement.effect
+    write = statement.write or statement.calls
+    is_single = is_autocommit(connection) and Boundary.BEGIN not in statement.boundaries
     transaction.record_statement(Effect.READ if is_single else effect)
-    if statement.sets_snapshot:
-        connection.info[_HAS_SET_SNAPSHOT] = True
+    if statement.boundaries:
+        for each in prepare_boundaries(statement.boundaries, transaction):
+            run_write(each)
     if effect is Effect.CONTROL or effect is Effect.ROLLBACK:
         return is_single
     if get_load() is not None:
-        _record_read(connection, transaction, sql, statement)
+        keeps = partial(_keeps_snapshot, connection, transaction)
+        state = _get_state(connection)
+        query = Query(sql, statement, state, transaction, not is_single, keeps)
+        for each in query.record(get_schema()):
+            run_write(each)
+        for check in session_checks:
+            check(transaction, parse_read(sql, connection.dialect.name))
     if transaction.snapshot is None:
         _prepare_snapshot(connection, transaction)
         transaction.note_query(effect, connection.dialect.name)
@@ -219,28 +258,53 @@ def _begin_statement(
     return is_single
 
 
-def _record_read(
-    connection: Connection, transaction: Transaction, sql: str, statement: Statement
+def _cross_boundaries(
+    run: Callable[[], Any], statement: Statement, connection: Connection
+) -> Any:
+    """Run a statement that may begin or end a transaction."""
+    has_failed = True
+    transaction = open_transaction(connection)
+    with transaction:
+        try:
+            result = run()
+            has_failed = False
+        except BaseException as error:
+            transaction.record_failure(error)
+            raise
+        finally:
+            if not connection.invalidated:  # Its rollback invalidates then.
+                _follow_boundaries(connection, statement, has_failed=has_failed)
+    return result
+
+
+def _follow_boundaries(
+    connection: Connection, statement: Statement, *, has_failed: bool
 ) -> None:
-    names = parse_read(sql, connection.dialect.name)
-    snapshot = transaction.snapshot
-    if snapshot is not None and not _keeps_snapshot(connection, transaction):
-        snapshot = None
-    if may_wait_for_rows(statement, connection.dialect.name):
-        report_row_locks()
-    record_load(names, snapshot, is_writer=transaction.has_writes)
-    transaction.record_read(get_schema().confirm(names, statement))
-    for check in session_checks:
-        check(transaction, names)
+    """End the transaction if a statement has. Its sessions keep the same object."""
+    transaction = open_transaction(connection)
+    end = _get_state(connection).follow_boundaries(statement.boundaries)
+    if end is None:
+        return
+    finish(transaction, lambda: None, commits=end is Boundary.COMMIT and not has_failed)
+    transaction.snapshot = None
+    if statement.boundaries[-1] is not end and not is_autocommit(connection):
+        transaction.snapshot = UNKNOWN_SNAPSHOT  # The text has gone on in another.
+        transaction.record_statement(statement.effect)
+        if (write := statement.write or statement.calls) is not None:
+            transaction.record_write(write, get_schema())
 
 
 def _prepare_snapshot(connection: Connection, transaction: Transaction) -> None:
-    if has_unprepared_records() and _keeps_snapshot(connection, transaction):
+    if has_unprepared_records() and _keeps_snapshot(
+        connection, transaction, may_ask=False
+    ):
         for write in list_preparations():
             run_write(write)
 
 
-def _keeps_snapshot(connection: Connection, transaction: Transaction) -> bool:
+def _keeps_snapshot(
+    connection: Connection, transaction: Transaction, *, may_ask: bool = True
+) -> bool:
     """Return whether the transaction goes on seeing the rows of its first query."""
     dialect = connection.dialect
     if is_autocommit(connection):
@@ -251,8 +315,10 @@ def _keeps_snapshot(connection: Connection, transaction: Transaction) -> bool:
         return is_open and not transaction.has_writes and is_in_wal_mode(pooled)
     # The dialect has no default until its own first queries have run.
     default = getattr(dialect, "default_isolation_level", None)
-    level = _get_isolation(connection) or default
-    return keeps_snapshot(level) or _HAS_SET_SNAPSHOT in connection.info
+    chosen = _get_isolation(connection)
+    if str(chosen).upper() == "AUTOCOMMIT":  # A statement has begun the transaction.
+        chosen = None
+    return _get_state(connection).keeps_snapshot(chosen, default, may_ask=may_ask)
 
 
 # --- transactions --------------------------------------------------------------------
@@ -270,6 +336,9 @@ def _wrap_begin(begin: Method) -> Method:
 def _wrap_end(end: Method) -> Method:
     def follow_end(connection: Connection, *two_phase: Any, **kwargs: Any) -> Any:
         transaction = connection.__dict__.pop(STATE, None)
+        pooled = connection._dbapi_connection  # noqa: SLF001 - this does not reconnect
+        if pooled is not None and pooled.is_valid and (state := pooled.info.get(STATE)):
+            state.end_transaction()
         if transaction is not None and transaction.has_queue:
             _prepare_end(connection, transaction, is_two_phase=bool(two_phase))
         elif transaction is not None and transaction.may_block_others():

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from meshcache.integrations.orm.hooks import install_hooks, require_names
 from meshcache.integrations.orm.sqlalchemy import (
+    binds,
     connections,
     rows,
     schema,
@@ -29,10 +30,12 @@ def install() -> None:
     install_hooks(
         [
             *schema.HOOKS,
+            *binds.HOOKS,
             *connections.HOOKS,
             *rows.HOOKS,
             *sessions.HOOKS,
         ]
     )
+    binds.install_binds()
     connections.session_checks.append(sessions.record_query)
     other_writers.append(sessions.list_other_sessions)

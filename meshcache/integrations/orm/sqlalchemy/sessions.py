@@ -225,7 +225,7 @@ class SessionState:
 
     def _judge(self, tables: Collection[str]) -> None:
         """Keep the running load private if objects of these tables may be old."""
-        record_load(tables, self.snapshot, is_writer=self.has_changes())
+        record_load(tables, self.snapshot, always_checks=self.has_changes())
 
     def _find_held(self, session: Session, load: ActiveLoad) -> HeldObjects:
         """Return the objects from before the load for which a query counts."""

@@ -1,0 +1,1 @@
+"""What the databases say of themselves, for both ORMs."""

@@ -1,0 +1,282 @@
+"""Makes a result vary with the databases and schemas that its session is bound to.
+
+A session that `ignore=` or `key=` hides still counts by those (`memoized.scopes`). A
+`scoped_session` is a scope, which a load reads by using it.
+"""
+
+# ruff: noqa: SLF001 - a session and a pool do not say what they connect to
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
+from hashlib import blake2b
+from inspect import getclosurevars
+from itertools import islice
+from typing import Any, Final
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.util import ScopedRegistry, ThreadLocalRegistry
+
+from meshcache.integrations.orm.databases.equivalents import Equivalents
+from meshcache.integrations.orm.hooks import Hook, Method, call_after
+from meshcache.memoized.scopes import framework
+from meshcache.runtime.loading.chain import current_load, get_load, record_scope
+from meshcache.runtime.loading.scopes import ScopeReader
+
+MAX_ATTRIBUTES: Final = 64
+"""Those of a hidden argument in which a session is looked for."""
+MAX_POOLS: Final = 64
+MAX_USUAL: Final = 2
+"""While a process knows no more databases, their results are variants of one key."""
+
+_NAME: Final = "_meshcache_database"
+"""The attribute of a pool for the name of its database."""
+_ADDRESS_KEYS: Final = frozenset(
+    {"host", "hostaddr", "port", "unix_socket", "service", "dsn", "user"}
+    | {"database", "dbname", "db"}
+)
+_SCHEMA: Final = re.compile(r"(?:search_path|\buse)\W+[^\s}]+", re.IGNORECASE)
+
+_equivalents: Final = Equivalents()
+_known: Final[dict[str, None]] = {}
+"""The first few databases of this process's engines, also with their schema maps."""
+_pools: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
+"""Those of the engines that are not disposed of, by the same names."""
+_readers: Final[WeakKeyDictionary[Any, ScopeReader]] = WeakKeyDictionary()
+"""By the registry of a `scoped_session`."""
+
+
+# --- engines -------------------------------------------------------------------------
+
+
+def find_address(engine: Engine) -> str | None:
+    """Return what tells an engine's database; None if each connection may have one."""
+    _note_engine(engine)  # It may be older than the hooks.
+    return _name_pool(engine) if _has_shared_database(engine) else None
+
+
+def _has_shared_database(engine: Engine) -> bool:
+    return engine.url.database not in {None, "", ":memory:"}
+
+
+def _name_pool(engine: Engine) -> str:
+    name: str | None = vars(engine.pool).get(_NAME)
+    if name is None:
+        name = vars(engine.pool)[_NAME] = _describe_engine(engine)
+    return name
+
+
+def _describe_engine(engine: Engine) -> str:
+    """Return a name that other processes give to the same database and role."""
+    url = engine.url
+    arguments = _find_connect_arguments(engine)
+    database = url.database or ""
+    if url.get_backend_name() == "sqlite":
+        is_private = not _has_shared_database(engine) and arguments is not None
+        database = secrets.token_hex(8) if is_private else os.path.realpath(database)
+    given = {**url.query, **(arguments or {})}
+    own = {"host": url.host, "port": url.port, "user": url.username}
+    places = {
+        f"{value}"
+        for key, value in (*own.items(), *given.items())
+        if key in _ADDRESS_KEYS and value
+    }
+    schemas = _SCHEMA.findall(
+        repr([given.get(key) for key in ("options", "server_settings", "init_command")])
+    )
+    text = repr([database, sorted(places - {database}), schemas])
+    digest = blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+    return f"{os.path.basename(database)[:32]}@{digest}"  # noqa: PTH119 - it may be no path
+
+
+def _find_connect_arguments(engine: Engine) -> Mapping[str, Any] | None:
+    """Return what the driver gets, with `connect_args`; None for a `creator`."""
+    with suppress(AttributeError, TypeError, ValueError):
+        return getclosurevars(engine.pool._creator).nonlocals.get("cparams")
+    return None
+
+
+def _name_bind(
+    bind: Engine | Connection, options: Mapping[str, Any] | None = None
+) -> str:
+    name = _name_pool(bind.engine)
+    own = bind.get_execution_options().get("schema_translate_map")
+    if schemas := (options or {}).get("schema_translate_map", own):
+        name += repr(sorted(schemas.items(), key=repr))
+    if name not in _known and len(_known) <= MAX_USUAL:
+        _known[name] = None
+    if name not in _pools and len(_pools) < MAX_POOLS:
+        _pools[name] = bind.engine.pool
+    return name
+
+
+# --- sessions ------------------------------------------------------------------------
+
+
+def _name_session(session: Session) -> str:
+    options = getattr(session, "execution_options", None)
+    name = partial(_name_bind, options=options)
+    names = {*map(name, _get_binds(session).values())}
+    if type(session).get_bind is not Session.get_bind:
+        with suppress(Exception):  # It may need a model.
+            names.add(_equivalents.choose(lambda: name(session.get_bind())))
+    elif session.bind is not None:
+        names.add(name(session.bind))
+    if (transaction := session._transaction) is not None:
+        for connection, *_ in [*transaction._connections.values()]:
+            if connection.get_execution_options().get("schema_translate_map"):
+                # `session.connection(execution_options=...)` may have replaced the map.
+                names.discard(name(connection.engine))
+                names.add(name(connection))
+    return " ".join(sorted(names))
+
+
+def _get_binds(session: Session) -> Mapping[Any, Any]:
+    """Return the binds of single models and tables, which are public from 2.1 on."""
+    own = vars(session)
+    return own.get("binds") or own.get("_Session__binds") or {}
+
+
+def _name_registry(registry: Any) -> str:
+    """Name the caller's session, without giving the caller one."""
+    token = current_load.set(None)
+    try:
+        session = registry() if registry.has() else registry.createfunc()
+        return _name_session(getattr(session, "sync_session", session))
+    finally:
+        current_load.reset(token)
+
+
+# --- hidden arguments ----------------------------------------------------------------
+
+
+@lru_cache(maxsize=1024)
+def _find_namer(kind: Any) -> Callable[[Any], str] | None:
+    """Return what names the databases of an object of this type, if it has any."""
+    if issubclass(kind, Session):
+        return _name_session
+    if issubclass(kind, Engine | Connection):
+        return _name_bind
+    bases = {
+        each.__name__
+        for each in kind.__mro__
+        if each.__module__.startswith("sqlalchemy.")
+    }
+    if issubclass(kind, scoped_session) or "async_scoped_session" in bases:
+        return lambda scoped: _name_registry(scoped.registry)
+    if "AsyncSession" in bases:
+        return lambda session: _name_session(session.sync_session)
+    if bases & {"AsyncConnection", "AsyncEngine"}:
+        return lambda bind: _name_bind(
+            getattr(bind, "sync_connection", None) or bind.sync_engine
+        )
+    return None
+
+
+def _iter_names(arguments: Iterable[object]) -> Iterator[str]:
+    for argument in arguments:
+        kind: Any = type(argument)
+        if (namer := _find_namer(kind)) is not None:
+            yield namer(argument)
+        elif kind.__dictoffset__ and not issubclass(kind, type):
+            attributes = object.__getattribute__(argument, "__dict__").values()
+            for value in [*islice(attributes, MAX_ATTRIBUTES)]:
+                kind = type(value)
+                if (namer := _find_namer(kind)) is not None:
+                    yield namer(value)
+
+
+class _Binds:
+    """See `memoized.scopes.Binds`."""
+
+    def name(self, arguments: Iterable[object]) -> str:
+        """See `Binds`."""
+        return " ".join(dict.fromkeys(filter(None, _iter_names(arguments))))
+
+    def name_only_database(self) -> str:
+        """See `Binds`."""
+        names = [*_pools.copy()]
+        return names[0] if len(names) == 1 else ""
+
+    def are_few(self) -> bool:
+        """See `Binds`."""
+        return len(_known) <= MAX_USUAL
+
+
+def install_binds() -> None:
+    """Have hidden sessions count."""
+    framework.binds = _Binds()
+
+
+# --- scoped sessions -----------------------------------------------------------------
+
+
+def _may_vary(registry: Any, session: Session) -> bool:
+    """Return whether another caller may get a session for another database."""
+    factory = getattr(registry.createfunc, "kw", {})
+    bind = getattr(factory.get("bind"), "sync_engine", factory.get("bind"))
+    chooser = type(session).get_bind.__module__.partition(".")[0]
+    return (
+        len(_known) > 1
+        or "[" in _name_session(session)
+        or chooser not in {"sqlalchemy", "flask_sqlalchemy"}
+        or session.bind is not bind
+    )
+
+
+def _read_registry(reference: ref[Any]) -> str:
+    return _name_registry(reference())
+
+
+def _record_registry(registry: Any, session: Session) -> None:
+    if (reader := _readers.get(registry)) is None:
+        if not _may_vary(registry, session):
+            return
+        # Readers of one name must agree, so each further registry has another.
+        name = f"database of scoped session {len(_readers) + 1}"
+        read = partial(_read_registry, ref(registry))
+        reader = _readers.setdefault(registry, ScopeReader(name, read))
+    reader.usual = (*_known,) if len(_known) <= MAX_USUAL else ()
+    record_scope((reader, reader.read_value()))
+
+
+def _wrap_registry(find: Method) -> Method:
+    def follow_registry(registry: Any) -> Any:
+        found = find(registry)
+        if get_load() is not None:
+            session = getattr(found, "sync_session", found)
+            if isinstance(session, Session):
+                _record_registry(registry, session)
+        return found
+
+    return follow_registry
+
+
+def _note_engine(engine: Engine) -> None:
+    with suppress(Exception):  # A mock may stand for its pool.
+        _name_bind(engine)
+
+
+def _wrap_dispose(dispose: Method) -> Method:
+    def follow_dispose(engine: Engine, *args: Any, **kwargs: Any) -> Any:
+        for name, pool in _pools.copy().items():
+            if pool is engine.pool:
+                _pools.pop(name, None)
+        return dispose(engine, *args, **kwargs)
+
+    return follow_dispose
+
+
+HOOKS: Final = (
+    Hook(ScopedRegistry, "__call__", _wrap_registry),
+    Hook(ThreadLocalRegistry, "__call__", _wrap_registry),
+    Hook(Engine, "__init__", call_after(_note_engine)),
+    Hook(Engine, "dispose", _wrap_dispose),
+)
