@@ -10,6 +10,7 @@ import warnings
 import pytest
 
 from tests.integrations.generated_applications.databases import RUNNERS, find_program
+from tests.integrations.generated_applications.layouts import run_replica
 
 
 def run_server(kind, program, driver):
@@ -30,3 +31,9 @@ def postgresql():
 @pytest.fixture(scope="package")
 def mariadb():
     yield from run_server("mariadb", "mariadbd", "pymysql")
+
+
+@pytest.fixture(scope="package")
+def replica(postgresql):
+    with run_replica(postgresql) as database:
+        yield database

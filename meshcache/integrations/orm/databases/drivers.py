@@ -90,13 +90,13 @@ class Driver(NamedTuple):
     def follow_pipeline(self, after_sync: Callable[[], None]) -> bool:
         """Return whether psycopg is in a pipeline, whose commit calls *after_sync*."""
         pipeline = self._get_pipeline()
-        if pipeline is None or not hasattr(pipeline, "__exit__"):
+        if not all(hasattr(pipeline, name) for name in ("__exit__", "_exit")):
             return False
         owner = type(pipeline)
-        if not hasattr(owner, _AFTER_SYNC):
+        if not hasattr(owner, _AFTER_SYNC):  # `with` has already looked up `__exit__`.
             setattr(owner, _AFTER_SYNC, ())
             install_hooks(
-                Hook(owner, name, _wrap_sync) for name in ("sync", "__exit__")
+                Hook(owner, name, _wrap_sync) for name in ("sync", "_exit")
             )
         vars(pipeline).setdefault(_AFTER_SYNC, {})[after_sync] = None
         return True

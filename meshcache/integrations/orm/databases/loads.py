@@ -38,6 +38,7 @@ from meshcache.integrations.orm.sql.events import ANY_WRITE, name_call
 from meshcache.integrations.orm.sql.keywords import is_built_in
 from meshcache.integrations.orm.sql.reads import Reads
 from meshcache.integrations.orm.sql.statements import Effect, Statement, parse_reads
+from meshcache.integrations.orm.sql.tokens import MYSQL
 from meshcache.logs import Logger
 from meshcache.operations.invalidations import invalidate_hashes
 from meshcache.operations.loads.row_locks import report_row_locks
@@ -133,6 +134,8 @@ class Query:
 
     def _prepare_own_query(self) -> None:
         """Note that our query may be the one that begins the snapshot."""
+        if self.connection.driver.dialect in MYSQL:  # Only a read of a table does.
+            return
         if self.is_in_transaction and self.transaction.snapshot is None:
             self.transaction.snapshot = take_snapshot()
 

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, util
@@ -118,13 +118,21 @@ def is_autocommit(connection: Connection) -> bool:
 def _get_state(connection: Connection) -> ConnectionState:
     """Return the state of the driver's connection, which stays with it in the pool."""
     pooled = connection.connection
-    state: ConnectionState | None = pooled.info.get(STATE)
+    info = _get_info(pooled)
+    state: ConnectionState | None = info.get(STATE)
     if state is None:
         name = connection.dialect.name
         driver = Driver(pooled.dbapi_connection, pooled.driver_connection, name)
         address = find_address(connection.engine)
-        state = pooled.info[STATE] = ConnectionState(driver, address)
+        state = info[STATE] = ConnectionState(driver, address)
     return state
+
+
+def _get_info(pooled: Any) -> dict[Any, Any]:
+    """Return the `info` of a pool's connection. A dialect's first queries have none."""
+    with suppress(NotImplementedError):
+        return cast("dict[Any, Any]", pooled.info)
+    return {}
 
 
 def _is_in_greenlet() -> bool:
@@ -337,7 +345,8 @@ def _wrap_end(end: Method) -> Method:
     def follow_end(connection: Connection, *two_phase: Any, **kwargs: Any) -> Any:
         transaction = connection.__dict__.pop(STATE, None)
         pooled = connection._dbapi_connection  # noqa: SLF001 - this does not reconnect
-        if pooled is not None and pooled.is_valid and (state := pooled.info.get(STATE)):
+        is_valid = pooled is not None and pooled.is_valid
+        if is_valid and (state := _get_info(pooled).get(STATE)) is not None:
             state.end_transaction()
         if transaction is not None and transaction.has_queue:
             _prepare_end(connection, transaction, is_two_phase=bool(two_phase))
