@@ -46,9 +46,9 @@ def add_tea():
 def run(tmp_path, cluster):
     (tmp_path / "shop.py").write_text(SHOP)
 
-    def run_python(code):
+    def run_python(code, first="pass"):
         done = subprocess.run(
-            [sys.executable, "-c", "from shop import *\n" + dedent(code)],
+            [sys.executable, "-c", f"{first}\nfrom shop import *\n{dedent(code)}"],
             cwd=tmp_path,
             env=os.environ
             | {"MESHCACHE_CLUSTER": cluster, "MESHCACHE_ISOLATE_TESTS": "no"},
@@ -96,6 +96,27 @@ def test_a_writer_without_the_function_invalidates_it(run):
     assert ["0", "0", "1"] == run(code).stdout.split()
 
 
+@pytest.mark.parametrize(
+    "first",
+    [
+        "import meshcache",
+        "import meshcache; meshcache.start()",
+        "import sqlalchemy.orm, meshcache",
+    ],
+)
+def test_a_writer_counts_whatever_the_order_of_its_imports(run, first):
+    writer = f"{first}; from shop import *; add_tea()"
+    code = f"""
+        import subprocess, sys
+        count = define_count()
+        print(count(), count.peek())
+        subprocess.run([sys.executable, "-c", {writer!r}], check=True)
+        print(count())
+    """
+
+    assert ["0", "0", "1"] == run(code).stdout.split()
+
+
 @pytest.mark.parametrize("use", ["define_count()", "meshcache.start()"])
 def test_a_disabled_writer_invalidates_a_lingering_store(run, monkeypatch, use):
     monkeypatch.setenv("MESHCACHE_LINGER", "60")
@@ -120,14 +141,14 @@ def test_a_write_starts_no_node_in_a_project_without_depends_on(run):
 
 
 def test_a_missing_private_name_changes_nothing_and_is_logged_once(run):
+    first = "import sqlalchemy as sa; del sa.Connection._rollback_twophase_impl"
     code = """
-        del sa.Connection._rollback_twophase_impl
         before = {**vars(sa.Connection)}
         count = define_count()
         print(count(), add_tea(), count(), count.peek(), before == vars(sa.Connection))
     """
 
-    done = run(code)
+    done = run(code, first)
 
     assert ["0", "None", "1", "meshcache.MISSING", "True"] == done.stdout.split()
     assert 1 == done.stderr.count("cannot follow this version of sqlalchemy")

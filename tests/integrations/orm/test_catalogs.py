@@ -230,8 +230,10 @@ SITUATIONS = {
     "function with built SQL": Situation(
         "postgresql",
         [
-            ("CREATE FUNCTION worth(OUT n int) STABLE LANGUAGE plpgsql AS "
-            "$$ BEGIN EXECUTE 'SELECT sum(price) FROM t' || 'ea' INTO n; END $$")
+            (
+                "CREATE FUNCTION worth(OUT n int) STABLE LANGUAGE plpgsql AS "
+                "$$ BEGIN EXECUTE 'SELECT sum(price) FROM t' || 'ea' INTO n; END $$"
+            )
         ],
         "SELECT worth()",
         REPRICE,
@@ -462,7 +464,7 @@ def test_a_load_with_a_temporary_table_is_stored_and_spares_other_results(shop):
 
     shop.warm(TEAS)
 
-    assert 5 == add_prices() == add_prices.peek()
+    assert 5 == add_prices() == add_prices() == add_prices.peek()
     assert shop.is_cached(TEAS)
     shop.write(REPRICE)
     assert 6 == add_prices()

@@ -95,9 +95,7 @@ class Driver(NamedTuple):
         owner = type(pipeline)
         if not hasattr(owner, _AFTER_SYNC):  # `with` has already looked up `__exit__`.
             setattr(owner, _AFTER_SYNC, ())
-            install_hooks(
-                Hook(owner, name, _wrap_sync) for name in ("sync", "_exit")
-            )
+            install_hooks(Hook(owner, name, _wrap_sync) for name in ("sync", "_exit"))
         vars(pipeline).setdefault(_AFTER_SYNC, {})[after_sync] = None
         return True
 
