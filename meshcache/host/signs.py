@@ -93,7 +93,7 @@ class Sign:
 
     def remove(self) -> None:
         """Let go for good, and remove this user's signs that no process holds."""
-        with self._lock:
+        with self._lock, suppress(OSError):  # The process may have dropped root.
             self._name = None
             if self._fd is not None:
                 self.close()
