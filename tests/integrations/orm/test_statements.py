@@ -46,6 +46,7 @@ def test_a_plain_write_has_one_table(sql):
         "WITH a AS (SELECT 1)\n UPDATE tea SET a = 1",
         "TRUNCATE other, tea",
         "SELECT 1; /* a; b */ UPDATE tea SET a = 1",
+        "INSERT INTO other VALUES ('a; b');\nupdate tea set a = 1",
         "-- a; b\nUPDATE tea SET a = 1",
         "/* a /* b */ */ UPDATE tea SET a = 1",
         "WITH a AS (SELECT ';') -- b\n UPDATE tea SET a = 1",

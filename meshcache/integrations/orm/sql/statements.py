@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from meshcache.integrations.orm.sql.events import (
+    UPDATES,
     Action,
     list_call_events,
     list_write_events,
@@ -54,11 +55,22 @@ __all__ = [
 ]
 
 _MAX_CACHED_CHARS: Final = 8192
+_MAX_PLAIN_CALLS: Final = 32
 _NAME: Final = rf'"[^"\\]+"|`[^`]+`|{WORD_CHARACTER}+'
 _PLAIN_WRITE: Final = re.compile(
-    r"(?P<verb>INSERT(?= INTO)|UPDATE|DELETE(?= FROM))(?: INTO| FROM)? "
-    rf"(?:(?:{_NAME})\.)*(?P<table>{_NAME})(?:(?<!ONLY) \(| SET | WHERE |$)"
+    r"\s*(?P<verb>insert(?=\s+into\s)|update|delete(?=\s+from\s))\s+(?:into\s+|from\s+)?"
+    rf"(?!only\b)(?:(?:{_NAME})\.)*(?P<table>{_NAME})"
+    r"(?:\s*\(|\s+(?:set|where|values)\b|$)",
+    re.ASCII,
 )
+_FROM_TABLE: Final = re.compile(r"""from\s+(?:["`\[]|[\w$.]+(?![\w$.]|\s*\())""")
+_FURTHER_STATEMENT: Final = re.compile(
+    r";[\s(;]*(?:[-/#]|(?:abort|alter|analyze|begin|call|commit|copy|create|declare"
+    r"|delete|do|drop|end|exec|execute|explain|if|insert|load|lock|merge|prepare|refresh"
+    r"|release|rename|replace|rollback|savepoint|select|set|start|table|truncate|update"
+    r"|values|with)\b)"
+)
+"""A semicolon before any other word is in a literal, or begins nothing that counts."""
 _UPSERT: Final = re.compile(r"update\b")
 _ID_TARGET: Final = re.compile(r"""id(?<![a-z_]id)["`\]]?\s*[=,)]|rowid""")
 _REVERSED_CALL: Final = re.compile(rf"\(\s*+({WORD_CHARACTER}+|[\"`]|/\*)")
@@ -161,30 +173,43 @@ def parse_statement(sql: str, dialect: str = "") -> Statement:
 
 
 def _classify(sql: str, dialect: str) -> Statement:
-    plain = None if ";" in sql else _classify_plain(sql)
+    plain = _classify_plain(sql.lower())
     return plain or _classify_tokens(split_statements(sql, dialect), dialect)
 
 
 _classify_cached: Final = lru_cache(maxsize=512)(_classify)
 
 
-def _classify_plain(sql: str) -> Statement | None:
+def _classify_plain(lower: str) -> Statement | None:
     """Return what a statement does if it has a form that the ORMs write."""
-    if sql.startswith("SELECT "):
-        lower = sql.lower()
-        is_plain = not _SIGNS_OF_EFFECTS.search(lower) and not _may_call(lower)
-        return PLAIN_READ if is_plain and "set_config" not in lower else None
-    if (start := _PLAIN_WRITE.match(sql)) is None:
+    if _FURTHER_STATEMENT.search(lower):
         return None
-    verb = start["verb"].lower()
-    rest = sql[start.end() :].lower()
-    if _may_call(rest) or (verb == "insert" and _UPSERT.search(rest)):
+    if lower.startswith("select "):
+        return _classify_plain_query(lower)
+    start = _PLAIN_WRITE.match(lower)
+    if start is None or (calls := _find_plain_calls(lower[start.end() :])) is None:
         return None
-    if verb == "update" and _ID_TARGET.search(_strip_condition(rest)):
-        return None
+    verb = start["verb"]
+    rest = lower[start.end() :]
+    actions = {Action(verb)}
+    if verb == "insert" and (upsert := _UPSERT.search(rest)):
+        actions.add(Action.UPDATE)
+        rest = rest[upsert.end() :]
+    if Action.UPDATE in actions and _ID_TARGET.search(_strip_condition(rest)):
+        actions |= UPDATES
     table = normalize_table(start["table"])
-    events = list_write_events(table, frozenset({Action(verb)}))
+    events = list_write_events(table, frozenset(actions)) | list_call_events(calls)
     return Statement(Effect.WRITE, WrittenTables(verb, frozenset({table}), events))
+
+
+def _classify_plain_query(lower: str) -> Statement | None:
+    if _SIGNS_OF_EFFECTS.search(lower) or "set_config" in lower:
+        return None
+    calls = _find_plain_calls(lower)
+    if calls is None or (calls and ("'" in lower or not _FROM_TABLE.search(lower))):
+        return None
+    called = WrittenTables("select", frozenset(), list_call_events(calls))
+    return Statement(Effect.READ, calls=called) if calls else PLAIN_READ
 
 
 def _strip_condition(assignments: str) -> str:
@@ -194,9 +219,12 @@ def _strip_condition(assignments: str) -> str:
     return before if is_plain else assignments
 
 
-def _may_call(lower: str) -> bool:
-    names = {*_REVERSED_CALL.findall(lower[::-1])}
-    return not all(is_built_in(name[::-1]) for name in names)
+def _find_plain_calls(lower: str) -> set[str] | None:
+    """Return the words before its parentheses that may be calls; None if unsure."""
+    names = {name[::-1] for name in {*_REVERSED_CALL.findall(lower[::-1])}}
+    calls = {name for name in names if not is_built_in(name)}
+    is_plain = len(calls) <= _MAX_PLAIN_CALLS and calls.isdisjoint({'"', "`", "*/"})
+    return calls if is_plain else None
 
 
 def _classify_tokens(statements: list[list[Token]], dialect: str) -> Statement:

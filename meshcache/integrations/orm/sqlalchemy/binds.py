@@ -40,8 +40,9 @@ _NAME: Final = "_meshcache_database"
 """The attribute of a pool for the name of its database."""
 _ADDRESS_KEYS: Final = frozenset(
     {"host", "hostaddr", "port", "unix_socket", "service", "dsn", "user"}
-    | {"database", "dbname", "db"}
+    | {"database", "dbname", "db", "odbc_connect", "service_name", "catalog", "schema"}
 )
+_PASSWORD: Final = re.compile(r"(?:pwd|password)=[^;\s']*", re.IGNORECASE)
 _SCHEMA: Final = re.compile(r"(?:search_path|\buse)\W+[^\s}]+", re.IGNORECASE)
 
 _equivalents: Final = Equivalents()
@@ -91,7 +92,7 @@ def _describe_engine(engine: Engine) -> str:
     schemas = _SCHEMA.findall(
         repr([given.get(key) for key in ("options", "server_settings", "init_command")])
     )
-    text = repr([database, sorted(places - {database}), schemas])
+    text = _PASSWORD.sub("", repr([database, sorted(places - {database}), schemas]))
     digest = blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
     return f"{os.path.basename(database)[:32]}@{digest}"  # noqa: PTH119 - it may be no path
 
