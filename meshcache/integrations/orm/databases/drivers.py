@@ -90,7 +90,7 @@ class Driver(NamedTuple):
     def follow_pipeline(self, after_sync: Callable[[], None]) -> bool:
         """Return whether psycopg is in a pipeline, whose commit calls *after_sync*."""
         pipeline = self._get_pipeline()
-        if not all(hasattr(pipeline, name) for name in ("__exit__", "_exit")):
+        if not (hasattr(pipeline, "__exit__") and hasattr(pipeline, "_exit")):
             return False
         owner = type(pipeline)
         if not hasattr(owner, _AFTER_SYNC):  # `with` has already looked up `__exit__`.

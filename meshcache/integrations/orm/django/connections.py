@@ -244,7 +244,9 @@ class Tracker:
 
     def _is_in_pipeline(self) -> bool:
         """Return whether psycopg holds back the commit, and reports it later."""
-        if not (self._connection.autocommit and self.transaction.has_queue):
+        connection = self._connection
+        may_be_held = connection.vendor == "postgresql" and connection.autocommit
+        if not (may_be_held and self.transaction.has_queue):
             return False
         if is_held := self.state.driver.follow_pipeline(self._end_pipeline):
             self.transaction.record_statement(Effect.WRITE)

@@ -75,8 +75,11 @@ _UPSERT: Final = re.compile(r"update\b")
 _ID_TARGET: Final = re.compile(r"""id(?<![a-z_]id)["`\]]?\s*[=,)]|rowid""")
 _REVERSED_CALL: Final = re.compile(rf"\(\s*+({WORD_CHARACTER}+|[\"`]|/\*)")
 """Matches in the reversed text, where the search for a parenthesis is fast."""
-_SIGNS_OF_EFFECTS: Final = re.compile(r"(?:for|into|lock)[\s()/\"-]|_lock_")
-"""A query without any of these neither locks nor writes."""
+_SIGNS_OF_EFFECTS: Final = [
+    *(re.compile(rf'{word}[\s()/"-]') for word in ("for", "into", "lock")),
+    *map(re.compile, ("_lock_", "set_config")),
+]
+"""A query without any of these neither locks nor writes. One pattern is slower."""
 
 _QUERIES: Final = frozenset({"select", "with", "values", "table", "declare", "fetch"})
 _CONTROLS: Final = frozenset(
@@ -203,7 +206,7 @@ def _classify_plain(lower: str) -> Statement | None:
 
 
 def _classify_plain_query(lower: str) -> Statement | None:
-    if _SIGNS_OF_EFFECTS.search(lower) or "set_config" in lower:
+    if any(sign.search(lower) for sign in _SIGNS_OF_EFFECTS):
         return None
     calls = _find_plain_calls(lower)
     if calls is None or (calls and ("'" in lower or not _FROM_TABLE.search(lower))):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -83,18 +83,16 @@ def _describe_engine(engine: Engine) -> str:
         is_private = not _has_shared_database(engine) and arguments is not None
         database = secrets.token_hex(8) if is_private else os.path.realpath(database)
     given = {**url.query, **(arguments or {})}
-    own = {"host": url.host, "port": url.port, "user": url.username}
-    places = {
-        f"{value}"
-        for key, value in (*own.items(), *given.items())
-        if key in _ADDRESS_KEYS and value
-    }
-    schemas = _SCHEMA.findall(
-        repr([given.get(key) for key in ("options", "server_settings", "init_command")])
-    )
-    text = _PASSWORD.sub("", repr([database, sorted(places - {database}), schemas]))
+    places = {url.host, url.port, url.username}
+    places |= {str(value) for key, value in given.items() if key in _ADDRESS_KEYS}
+    settings = [
+        given.get(key) for key in ("options", "server_settings", "init_command")
+    ]
+    # Each driver has its own keywords for the same address.
+    address = sorted({str(each) for each in places if each} - {database})
+    text = _PASSWORD.sub("", repr([database, address, _SCHEMA.findall(repr(settings))]))
     digest = blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
-    return f"{os.path.basename(database)[:32]}@{digest}"  # noqa: PTH119 - it may be no path
+    return f"{database.rpartition('/')[2][:32]}@{digest}"
 
 
 def _find_connect_arguments(engine: Engine) -> Mapping[str, Any] | None:
@@ -108,14 +106,20 @@ def _name_bind(
     bind: Engine | Connection, options: Mapping[str, Any] | None = None
 ) -> str:
     name = _name_pool(bind.engine)
-    own = bind.get_execution_options().get("schema_translate_map")
-    if schemas := (options or {}).get("schema_translate_map", own):
+    if not options or "schema_translate_map" not in options:
+        options = bind.get_execution_options()
+    if schemas := options.get("schema_translate_map"):
         name += repr(sorted(schemas.items(), key=repr))
-    if name not in _known and len(_known) <= MAX_USUAL:
-        _known[name] = None
-    if name not in _pools and len(_pools) < MAX_POOLS:
-        _pools[name] = bind.engine.pool
+    if name not in _pools:
+        _note_database(name, bind.engine.pool)
     return name
+
+
+def _note_database(name: str, pool: object) -> None:
+    if len(_known) <= MAX_USUAL:
+        _known[name] = None
+    if len(_pools) < MAX_POOLS:
+        _pools[name] = pool
 
 
 # --- sessions ------------------------------------------------------------------------
@@ -123,19 +127,22 @@ def _name_bind(
 
 def _name_session(session: Session) -> str:
     options = getattr(session, "execution_options", None)
-    name = partial(_name_bind, options=options)
-    names = {*map(name, _get_binds(session).values())}
+    names = set()
+    for bind in _get_binds(session).values():
+        names.add(_name_bind(bind, options))
     if type(session).get_bind is not Session.get_bind:
         with suppress(Exception):  # It may need a model.
-            names.add(_equivalents.choose(lambda: name(session.get_bind())))
+            names.add(
+                _equivalents.choose(lambda: _name_bind(session.get_bind(), options))
+            )
     elif session.bind is not None:
-        names.add(name(session.bind))
+        names.add(_name_bind(session.bind, options))
     if (transaction := session._transaction) is not None:
         for connection, *_ in [*transaction._connections.values()]:
             if connection.get_execution_options().get("schema_translate_map"):
                 # `session.connection(execution_options=...)` may have replaced the map.
-                names.discard(name(connection.engine))
-                names.add(name(connection))
+                names.discard(_name_bind(connection.engine, options))
+                names.add(_name_bind(connection, options))
     return " ".join(sorted(names))
 
 
@@ -181,17 +188,9 @@ def _find_namer(kind: Any) -> Callable[[Any], str] | None:
     return None
 
 
-def _iter_names(arguments: Iterable[object]) -> Iterator[str]:
-    for argument in arguments:
-        kind: Any = type(argument)
-        if (namer := _find_namer(kind)) is not None:
-            yield namer(argument)
-        elif kind.__dictoffset__ and not issubclass(kind, type):
-            attributes = object.__getattribute__(argument, "__dict__").values()
-            for value in [*islice(attributes, MAX_ATTRIBUTES)]:
-                kind = type(value)
-                if (namer := _find_namer(kind)) is not None:
-                    yield namer(value)
+def _list_attributes(argument: object) -> list[object]:
+    attributes = object.__getattribute__(argument, "__dict__")  # It may be a proxy.
+    return [*islice(attributes.values(), MAX_ATTRIBUTES)]
 
 
 class _Binds:
@@ -199,7 +198,17 @@ class _Binds:
 
     def name(self, arguments: Iterable[object]) -> str:
         """See `Binds`."""
-        return " ".join(dict.fromkeys(filter(None, _iter_names(arguments))))
+        names = []
+        for argument in arguments:
+            kind: Any = type(argument)
+            if (namer := _find_namer(kind)) is not None:
+                names.append(namer(argument))
+            elif kind.__dictoffset__ and not issubclass(kind, type):
+                for value in _list_attributes(argument):
+                    kind = type(value)
+                    if (namer := _find_namer(kind)) is not None:
+                        names.append(namer(value))
+        return " ".join(filter(None, names))
 
     def name_only_database(self) -> str:
         """See `Binds`."""
