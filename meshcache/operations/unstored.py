@@ -78,13 +78,18 @@ class UnstoredStreak:
             self._warn("most of the recent", reason)
 
     def record_unshared(self, now: float) -> None:
-        """Count a result that was loaded without a lease, unless that may soon pass."""
+        """Count a result that was loaded without a lease."""
+        self.extend_if_lasting(
+            "its key's host did not answer, or another caller was loading it; run "
+            "`meshcache doctor`",
+            now,
+        )
+
+    def extend_if_lasting(self, reason: str, now: float) -> None:
+        """Count an unstored result, unless its *reason* may soon pass."""
         self._silent_since = min(self._silent_since, now)
         if now >= self._silent_since + MIN_SILENCE:
-            self.extend(
-                "its key's host did not answer, or another caller was loading it; run "
-                "`meshcache doctor`"
-            )
+            self.extend(reason)
 
     def record_sent(self, hashed: int) -> None:
         """Count a result for another host, which does not say whether it stored it."""

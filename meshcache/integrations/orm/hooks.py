@@ -24,8 +24,11 @@ def install_hooks(hooks: Iterable[Hook]) -> None:
     Raises:
         AttributeError: one is missing. Nothing has been changed then.
     """
-    found = [(hook, getattr(hook.owner, hook.name)) for hook in hooks]
-    for hook, original in found:
+    listed = [*hooks]
+    for hook in listed:
+        require_names(hook.owner, hook.name)
+    for hook in listed:  # Several may wrap one method.
+        original = getattr(hook.owner, hook.name)
         setattr(hook.owner, hook.name, update_wrapper(hook.wrap(original), original))
 
 

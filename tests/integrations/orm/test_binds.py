@@ -104,6 +104,26 @@ def test_each_tenant_gets_its_own_row_and_its_hits(connect, way, options):
     assert len(loads) <= len(TENANTS) + 2  # The keys change at the third database.
 
 
+def test_a_session_that_chooses_by_the_model_counts(connect):
+    class Customer(orm.declarative_base()):
+        __tablename__ = "customer"
+        name = sa.Column(sa.Text, primary_key=True)
+
+    class Routing(orm.Session):
+        def get_bind(self, mapper=None, **_):
+            is_own = mapper is not None and mapper.class_ is Customer
+            return connect(tenant.get() if is_own else "north")
+
+    @meshcache.memoize(name="by model", ignore=["session"])
+    def find_name(session):
+        return session.query(Customer).one().name
+
+    for name in reversed(TENANTS):
+        tenant.set(name)
+        with Routing() as session:
+            assert name == find_name(session) == find_name.peek(session)
+
+
 def test_a_session_in_an_ignored_object_counts(connect):
     @meshcache.memoize(ignore=["repository"])
     def find_name(repository):

@@ -81,6 +81,14 @@ def test_only_the_tables_that_a_replica_lacks_go_unstored(primary, copy, lag, se
     assert ["(6,)"] == copy.fetch(PRICE)
 
 
+def test_a_usual_lag_is_not_logged(primary, copy, lag, caplog):
+    with lag():
+        primary.write(REPRICE)
+        for _ in range(100):
+            copy.fetch(PRICE)
+        assert [] == caplog.messages
+
+
 def test_a_long_lag_is_not_outwaited(primary, copy, lag, settle, until):
     settle(PRICE)
     with lag():

@@ -208,6 +208,7 @@ def _invalidate_all(reader: TableReader, runtime: Runtime) -> Steps[None]:
 def _warn_of_unclear_read(name: str) -> None:
     _log.warn_once(
         "cannot tell which tables %s reads, so each write invalidates the results that "
-        "use it; call it in meshcache.untracked(), and list its models in depends_on",
+        "use it; query it in meshcache.untracked() and list its models in depends_on, "
+        "or in MySQL let the role see its text",
         name,
     )

@@ -89,7 +89,8 @@ class Database:
         if names := self.catalog.list_unclear_triggers():
             _log.warn_once(
                 "cannot tell which tables these triggers write, so each write that "
-                "fires one invalidates all results of depends_on: %s",
+                "fires one invalidates all results of depends_on; name the tables in "
+                "their SQL, and in MySQL grant the role TRIGGER: %s",
                 ", ".join(names),
             )
 

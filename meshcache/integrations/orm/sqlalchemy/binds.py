@@ -21,17 +21,22 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Mapper, Session, scoped_session
 from sqlalchemy.util import ScopedRegistry, ThreadLocalRegistry
 
 from meshcache.integrations.orm.databases.equivalents import Equivalents
+from meshcache.integrations.orm.dependencies import LazyIndex
 from meshcache.integrations.orm.hooks import Hook, Method, call_after
+from meshcache.integrations.orm.sqlalchemy.schema import list_mappers
+from meshcache.interrupts import is_interrupt
 from meshcache.memoized.scopes import framework
 from meshcache.runtime.loading.chain import current_load, get_load, record_scope
 from meshcache.runtime.loading.scopes import ScopeReader
 
 MAX_ATTRIBUTES: Final = 64
 """Those of a hidden argument in which a session is looked for."""
+MAX_SAMPLES: Final = 8
+"""The models for which each call asks a session's own `get_bind`."""
 MAX_POOLS: Final = 64
 MAX_USUAL: Final = 2
 """While a process knows no more databases, their results are variants of one key."""
@@ -50,6 +55,8 @@ _known: Final[dict[str, None]] = {}
 """The first few databases of this process's engines, also with their schema maps."""
 _pools: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
 """Those of the engines that are not disposed of, by the same names."""
+_get_samples: Final = LazyIndex(WeakKeyDictionary[type, list[Any]])
+"""Returns those for each class of sessions, until another model is defined."""
 _readers: Final[WeakKeyDictionary[Any, ScopeReader]] = WeakKeyDictionary()
 """By the registry of a `scoped_session`."""
 
@@ -131,10 +138,8 @@ def _name_session(session: Session) -> str:
     for bind in _get_binds(session).values():
         names.add(_name_bind(bind, options))
     if type(session).get_bind is not Session.get_bind:
-        with suppress(Exception):  # It may need a model.
-            names.add(
-                _equivalents.choose(lambda: _name_bind(session.get_bind(), options))
-            )
+        for mapper in _list_samples(session):
+            names.add(_ask_session(session, mapper, options))
     elif session.bind is not None:
         names.add(_name_bind(session.bind, options))
     if (transaction := session._transaction) is not None:
@@ -143,7 +148,44 @@ def _name_session(session: Session) -> str:
                 # `session.connection(execution_options=...)` may have replaced the map.
                 names.discard(_name_bind(connection.engine, options))
                 names.add(_name_bind(connection, options))
-    return " ".join(sorted(names))
+    return " ".join(sorted(names - {""}))
+
+
+def _ask_session(
+    session: Session, mapper: Any, options: Mapping[str, Any] | None
+) -> str:
+    """Return the name of what its own `get_bind` chooses; empty if that raises."""
+    try:
+        return _equivalents.choose(
+            lambda: _name_bind(session.get_bind(mapper=mapper), options)
+        )
+    except Exception as error:
+        if is_interrupt(error):
+            raise
+        return ""
+
+
+def _list_samples(session: Session) -> list[Any]:
+    """Return a mapper for each group of models that its `get_bind` may tell apart."""
+    if _has_fixed_binds(session):
+        return [None]
+    samples = _get_samples()
+    if (found := samples.get(type(session))) is None:
+        groups = {}
+        for mapper in sorted(list_mappers(), key=str):
+            name = _ask_session(session, mapper, None)
+            groups[name, mapper.base_mapper.class_.__bases__] = mapper
+        # Each database comes once before any comes again.
+        first = {name: mapper for (name, _), mapper in groups.items()}
+        mappers = dict.fromkeys([None, *first.values(), *groups.values()])
+        found = samples[type(session)] = [*mappers][:MAX_SAMPLES]
+    return found
+
+
+def _has_fixed_binds(session: Session) -> bool:
+    """Return whether its `get_bind` is one that gives all callers the same answers."""
+    module = type(session).get_bind.__module__
+    return module in {"sqlalchemy.orm.session", "flask_sqlalchemy.session"}
 
 
 def _get_binds(session: Session) -> Mapping[Any, Any]:
@@ -232,11 +274,10 @@ def _may_vary(registry: Any, session: Session) -> bool:
     """Return whether another caller may get a session for another database."""
     factory = getattr(registry.createfunc, "kw", {})
     bind = getattr(factory.get("bind"), "sync_engine", factory.get("bind"))
-    chooser = type(session).get_bind.__module__.partition(".")[0]
     return (
         len(_known) > 1
         or "[" in _name_session(session)
-        or chooser not in {"sqlalchemy", "flask_sqlalchemy"}
+        or not _has_fixed_binds(session)
         or session.bind is not bind
     )
 
@@ -288,5 +329,6 @@ HOOKS: Final = (
     Hook(ScopedRegistry, "__call__", _wrap_registry),
     Hook(ThreadLocalRegistry, "__call__", _wrap_registry),
     Hook(Engine, "__init__", call_after(_note_engine)),
+    Hook(Mapper, "__init__", call_after(_get_samples.reset)),
     Hook(Engine, "dispose", _wrap_dispose),
 )
