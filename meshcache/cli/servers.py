@@ -117,7 +117,7 @@ def dashboard(*, bind: str, insecure: bool, names: bool, **options: Any) -> None
     from meshcache.dashboard.server import Server  # noqa: PLC0415
 
     at = _parse_bind(bind, insecure=insecure)
-    with open_observer(**options) as observer:
+    with open_observer(**options, is_lasting=True) as observer:
         watch = Watch(lambda: observer, hide_self=True)
         pages = Pages(watch, names=names, public=insecure)
         with Server(at, pages, "" if insecure else token_urlsafe(16)) as server:

@@ -131,9 +131,16 @@ def open_observer(
     timeout: float,
     *,
     is_patient: bool = False,
+    is_lasting: bool = False,
 ) -> Iterator[Node]:
-    """Join the cluster as a member that owns no partitions."""
+    """Join the cluster as a member that owns no partitions.
+
+    Among several hosts, one that *is_lasting* stays out of this host's store. It would
+    keep that open through a stop, and the next start would be no restart.
+    """
     settings = drop_unset(cluster=cluster, seeds=seeds)
+    if is_lasting and Config.load(os.environ, **settings).seeds:
+        settings["host_lane"] = False
     if is_patient:
         settings = extend_timeout(settings)
     with create_node(settings, observer=True) as node:
