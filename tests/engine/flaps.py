@@ -9,7 +9,8 @@ read throughout, and must always read the last confirmed value. `Scene.check_cut
 asks all the time whether they would, if the flapping host vanished for good.
 
 A seed fixes the whole run, and its remainder chooses one of the `LAYOUTS`. What the
-flapping host confirms to its own callers may be lost, so those use other keys.
+flapping host confirms to its own callers may be lost, and a merge can then drop other
+keys of the same partitions. So those callers keep to partitions that are not checked.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from itertools import permutations
 from typing import NamedTuple
 
 from meshcache.errors import PeerUnavailable
+from meshcache.hashing import partition_of
 from tests.engine.sweep import LOW_RATE, Scene
 from tests.engine.world import World, simulated_runtime
 from tests.simulation.network import Conditions
@@ -62,6 +64,8 @@ class FlappingScene(Scene):
         self.victim = self.failing = self.rng.choice(["host-0", *self.hosts()])
         self.idle = {self.victim}
         self.keys = self.untouched + self.changing + self.tagged
+        checked = {partition_of(key.hash) for key in self.keys}
+        self.alone = [k for k in self.alone if partition_of(k.hash) not in checked]
         self.sides = self.nodes({*self.hosts()} - self.idle), self.nodes(self.idle)
 
     def begin_competing(self) -> None:

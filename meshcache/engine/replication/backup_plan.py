@@ -275,11 +275,11 @@ class BackupPlan:
         ready = {*members(without(without(states.is_here, states.arriving), unknown))}
         for (store, state), partitions in table.list_backups(inherited=True).items():
             backup, done = self.backups.get(host_id_of(store)), set[int]()
-            if host_id_of(store) not in self._peers.host_ids:
-                done = partitions
-            elif backup is not None:
+            if backup is not None:  # Also that of a dead host that `_may_live`.
                 backup.forget(done := partitions & ready)
                 backup.offer(backup.set_state(done, state), state)
+            elif host_id_of(store) not in self._peers.host_ids:
+                done = partitions
             if not shared.is_handing_over:  # Those that have never arrived.
                 done |= {p for p in partitions if not shared.is_served(p)}
             for partition in done:

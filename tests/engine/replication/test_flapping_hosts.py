@@ -244,6 +244,27 @@ def test_its_own_writes_do_not_empty_the_hosts_that_it_has_merged_with(world, st
     assert NEW == cluster.read_without_loose_host()
 
 
+def test_its_own_verdict_does_not_empty_the_host_that_it_has_merged_with(world):
+    cluster = Cluster(world, LOOSE, HEALTHY)
+    cluster.cut()
+    cluster.await_takeover()
+    cluster.change()
+    entries = Hold(cluster, StreamData, to=LOOSE)
+    cluster.heal()
+    cluster.wait(lambda: len(entries.held) > 1)
+    entries.held.pop()  # So the merge ends only with the verdict.
+    entries.release()
+    cluster.simulator.advance(0.1)
+    cluster.cut()
+    cluster.await_own_verdict()
+
+    Hold(cluster, PushVersioned, by=LOOSE)
+    cluster.heal()
+    cluster.simulator.advance(3.0)
+
+    assert NEW == cluster.read_without_loose_host()
+
+
 @pytest.mark.parametrize("state", [State.ARRIVING, State.HELD], ids=lambda s: s.name)
 @pytest.mark.release_unless(state=[State.ARRIVING])
 def test_a_last_owner_that_has_missed_deletes_does_not_take_over_with_them(
