@@ -109,6 +109,12 @@ class Cluster:
         assert not call(self.mesh, HEALTHY, "aset_many", NEW)
         call(self.mesh, HEALTHY, "adelete_many", KEYS[1::2])
 
+    def change_without_loose_host(self) -> None:
+        """Cut the loose host off, and do `change` once the others have replaced it."""
+        self.cut()
+        self.await_takeover()
+        self.change()
+
     def write_own_keys(self, count: int = 40, value: object = "its own") -> None:
         """Have the loose host write those of some further keys that it serves."""
         accepts_writes = self.store(LOOSE).accepts_writes
@@ -222,9 +228,7 @@ def test_a_backup_stays_if_its_handover_is_called_off(world):
 @pytest.mark.release_unless(state=[State.ARRIVING])
 def test_its_own_writes_do_not_empty_the_hosts_that_it_has_merged_with(world, state):
     cluster = Cluster(world, LOOSE, HEALTHY)
-    cluster.cut()
-    cluster.await_takeover()
-    cluster.change()
+    cluster.change_without_loose_host()
     holds = [Hold(cluster, AssignBackups, by=LOOSE)]
     if state is State.ARRIVING:
         holds.append(Hold(cluster, *ENTRIES, to=LOOSE))
@@ -246,9 +250,7 @@ def test_its_own_writes_do_not_empty_the_hosts_that_it_has_merged_with(world, st
 
 def test_its_own_verdict_does_not_empty_the_host_that_it_has_merged_with(world):
     cluster = Cluster(world, LOOSE, HEALTHY)
-    cluster.cut()
-    cluster.await_takeover()
-    cluster.change()
+    cluster.change_without_loose_host()
     entries = Hold(cluster, StreamData, to=LOOSE)
     cluster.heal()
     cluster.wait(lambda: len(entries.held) > 1)
@@ -347,9 +349,7 @@ def test_the_survivor_of_two_hosts_soon_gives_up_what_has_not_arrived(world):
 
 def test_a_replaced_host_does_not_serve_its_old_entries_on_its_own_verdict(world):
     cluster = Cluster(world, LOOSE, HEALTHY, THIRD)
-    cluster.cut()
-    cluster.await_takeover()
-    cluster.change()
+    cluster.change_without_loose_host()
     claims = Hold(cluster, *CLAIMS, by=LOOSE)
     cluster.heal()
     cluster.wait(lambda: claims.held and not cluster.mesh.held(LOOSE))
@@ -403,9 +403,7 @@ def test_a_withdrawn_host_goes_on_handing_over_as_soon_as_it_is_back(world):
 
 def test_a_caller_does_not_overtake_the_release_of_its_own_host_s_side(world):
     cluster = Cluster(world, LOOSE, HEALTHY)
-    cluster.cut()
-    cluster.await_takeover()
-    cluster.change()
+    cluster.change_without_loose_host()
     cluster.heal()
 
     replies = cluster.await_release(by=HEALTHY, to=LOOSE)
@@ -415,9 +413,7 @@ def test_a_caller_does_not_overtake_the_release_of_its_own_host_s_side(world):
 
 def test_a_caller_waits_only_until_the_other_host_fetches_that_side(world):
     cluster = Cluster(world, LOOSE, HEALTHY)
-    cluster.cut()
-    cluster.await_takeover()
-    cluster.change()
+    cluster.change_without_loose_host()
     entries = Hold(cluster, StreamData, to=LOOSE)
     cluster.heal()
     cluster.wait(lambda: entries.held)
