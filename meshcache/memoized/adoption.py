@@ -21,7 +21,6 @@ from meshcache.codec.values import MsgpackCodec
 from meshcache.config.notices import log_notice
 from meshcache.errors import PeerUnavailable, SerializationError
 from meshcache.memoized.aliases.aliases import Aliases
-from meshcache.memoized.aliases.record import MAX_ATTEMPTS, Record
 from meshcache.memoized.scopes import Scope, Scopes, framework
 from meshcache.model import UNSET
 from meshcache.operations.invalidations import clear
@@ -31,6 +30,7 @@ from meshcache.operations.loads.single import (
     ScopesChanged,
 )
 from meshcache.operations.reads import read_located
+from meshcache.operations.records import SharedRecord, keepers
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
 from meshcache.runtime.loading.chain import ActiveLoad, skip_store
@@ -50,6 +50,9 @@ _codec: Final = MsgpackCodec()
 class Adoption:
     """What one function's loads have learnt about its *scopes*. Thread-safe."""
 
+    is_in_doubt: Final = False
+    """See `Keeper`. Without the record, a process only makes further loads."""
+
     def __init__(self, scopes: Scopes, region: Region, aliases: Aliases) -> None:
         self.scopes: Final = scopes
         self.aliases: Final = aliases
@@ -61,6 +64,7 @@ class Adoption:
         self._is_recorded = False
         self._earlier: list[list[str]] = []
         self._earlier_misses = 0
+        keepers.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to this process's node."""
@@ -135,39 +139,45 @@ class Adoption:
 
     def _merge_record(self, runtime: Runtime) -> Steps[tuple[set[str], bool]]:
         """Return the names that it has added, and whether `set` was used before."""
-        for _ in range(MAX_ATTEMPTS):
-            if (found := (yield from self._record.read(runtime))) is None:
-                break
-            data, version = found
+        added = set[str]()
+        earlier: list[list[str]] = []
+        has_set_results = is_recorded = False
+
+        def revise(data: bytes) -> Steps[bytes | None]:
+            nonlocal added, earlier, has_set_results, is_recorded
             stored, earlier = _decode_record(data)
             self.scopes.adopt(stored)
             added = {*self.scopes.adopted} - stored
-            if not added and (data or not self.has_loaded):
-                self._accept_record(earlier, is_recorded=bool(data))
-                return added, False
-            has_set = bool(added) and (yield from self.aliases.has_set_results(runtime))
-            if has_set:
+            is_recorded = bool(data or added or self.has_loaded)
+            if not added:
+                return _codec.encode([]) if is_recorded and not data else None
+            has_set_results = yield from self.aliases.has_set_results(runtime)
+            if has_set_results:
                 earlier = []
             elif data:
                 earlier = [*earlier, sorted(stored)][:MAX_EARLIER_SETS]
-            data = _codec.encode([*sorted(stored | added), *earlier])
-            if is_written := (yield from self._record.write(runtime, data, version)):
-                self._accept_record(earlier, is_recorded=True)
-                return added, has_set
-            if is_written is None:
-                break
-        self._is_recorded |= self.has_loaded  # Or each miss would wait for that host.
-        return set(), False
+            return _codec.encode([*sorted(stored | added), *earlier])
 
-    def _accept_record(self, earlier: list[list[str]], *, is_recorded: bool) -> None:
+        if not (yield from self._record.update(runtime, revise)):
+            self._is_recorded |= self.has_loaded  # Or each miss would wait for it.
+            return set(), False
         self._is_recorded = is_recorded
         if earlier != self._earlier:
             self._earlier = earlier
             self._earlier_misses = 0
+        return added, has_set_results
+
+    def uses(self, runtime: Runtime) -> bool:
+        """See `Keeper`."""
+        return bool(self._shared) and self._node_id == runtime.me.node_id
+
+    def restore(self, runtime: Runtime) -> Steps[object]:
+        """See `Keeper`."""
+        return self.share(runtime)
 
     @cached_property
-    def _record(self) -> Record:
-        return Record("scopes", self.region)
+    def _record(self) -> SharedRecord:
+        return SharedRecord.of_function("scopes", self.region)
 
     # --- the results from before an adoption ---------------------------------------
 

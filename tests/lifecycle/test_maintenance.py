@@ -14,8 +14,8 @@ from meshcache.engine.effects import Changed
 from meshcache.lifecycle import lifecycle, maintenance, member, wallclock
 from meshcache.lifecycle.maintenance import Event, Maintenance, Task
 from meshcache.lifecycle.servers import rq
-from meshcache.memoized.aliases.aliases import list_aliases
 from meshcache.model import State
+from meshcache.operations.records import list_keepers
 
 
 @pytest.fixture
@@ -310,7 +310,7 @@ def test_an_abandoned_invalidation_is_urgent_until_it_is_checked(node, until):
 
     node._runner.maintenance.stop(5.0)
     double(1)
-    (aliases,), monitor = list_aliases(node._runtime), node._monitor
+    (aliases,), monitor = list_keepers(node._runtime), node._monitor
     key, _ = aliases._region.locate_key(node._runtime, (1,))
     assert not monitor.has_work()
 

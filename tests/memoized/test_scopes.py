@@ -17,8 +17,8 @@ import pytest
 
 import meshcache
 from meshcache import MISSING, ConfigError, KeyRefused
-from meshcache.memoized.aliases.record import Record
 from meshcache.operations.loads import lease
+from meshcache.operations.records import SharedRecord
 from meshcache.runtime.loading.scopes import ScopeReader, find_first_name
 from meshcache.testing import isolated, time_travel
 
@@ -449,7 +449,7 @@ def test_set_that_is_cancelled_before_it_writes_still_invalidates(monkeypatch, u
     reports.read("a")
     reports.price = 2
     with monkeypatch.context() as patch, suppress(asyncio.CancelledError), serve("a"):
-        patch.setattr(Record, "read", cancel)
+        patch.setattr(SharedRecord, "update", cancel)
         reports.function.set(("a", 2), 2027)
 
     until(lambda: ("a", 2) == reports.read("a"))

@@ -62,8 +62,8 @@ def take_snapshot() -> Snapshot:
     return Snapshot(draw_serial(), nodes)
 
 
-_unprepared: Final[set[TableRecord]] = set()
-"""The records with readers that this process has not tried to write for a snapshot."""
+_unprepared: Final[set[TableReader]] = set()
+"""The functions whose listed tables this process has not tried to record."""
 
 
 def has_unprepared_records() -> bool:
@@ -79,29 +79,29 @@ def prepare_records() -> Iterator[tuple[Runtime, Steps[bool]]]:
     """
     if is_preloading():
         return
-    for source in _unprepared.copy():
-        _unprepared.discard(source)
-        runtime = source.attach()
-        if runtime and (
-            source.written is None or source.written.runtime is not runtime
-        ):
-            yield runtime, source.add(runtime, _list_listed(source))
+    for source in {each.source for each in _unprepared.copy()}:
+        readings = _take_unprepared(source)
+        if (runtime := source.attach()) is not None:
+            yield runtime, source.add(runtime, readings)
 
 
-def _list_listed(source: TableRecord) -> list[Reading]:
-    """Return what the functions of a node list, so that one write serves them all."""
-    own = (each for each in _list_readers() if each.source is source)
-    return [*islice(chain.from_iterable(r.describe_listed() for r in own), MAX_LISTED)]
-
-
-def _list_readers() -> list[TableReader]:
-    return [each for each in [*readers.values()] if isinstance(each, TableReader)]
+def _take_unprepared(source: TableRecord) -> list[Reading]:
+    """Return what the new functions of a node list, so that one write serves all."""
+    taken = [each for each in _unprepared.copy() if each.source is source]
+    _unprepared.difference_update(taken)
+    listed = chain.from_iterable(each.describe_listed() for each in taken)
+    return [*islice(listed, MAX_LISTED)]
 
 
 def forget_preparations() -> None:
     """Have `prepare_records` write the records again, as a new process does."""
+    sources = [*records.values()]
     _unprepared.clear()
-    _unprepared.update({each.source for each in _list_readers()} & {*records.values()})
+    _unprepared.update(
+        each
+        for each in [*readers.values()]
+        if isinstance(each, TableReader) and each.source in sources
+    )
 
 
 call_after_fork(forget_preparations)
@@ -128,7 +128,7 @@ class TableReader:
         self.models: list[Callable[[], Iterable[str]]] = []
         self.is_followed = True
         node_preparations[region.node_source] = self.source.complete_once
-        _unprepared.add(self.source)
+        _unprepared.add(self)
 
     def list_models(self) -> list[str]:
         """See `Reader`."""
@@ -163,13 +163,10 @@ class TableReader:
 
         This comes before the lease, because completing a record ends all loads.
         """
-        source, readings = self.source, self.describe_listed()
-        if source.has_added(runtime, readings, source.get_near_copy()):
-            return True
-        _unprepared.discard(source)
-        if source.written is None:
-            readings += _list_listed(source)
-        return (yield from source.add(runtime, readings))
+        readings = self.describe_listed()
+        if _unprepared:
+            readings += _take_unprepared(self.source)
+        return self.source.add(runtime, readings)
 
     def record_set(self, runtime: Runtime) -> Steps[Collection[int] | None]:
         """See `Reader`. The value may have been made from the links of its rows too."""

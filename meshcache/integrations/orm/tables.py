@@ -13,8 +13,10 @@ The record can be lost or evicted, and its successor lacks the tables of earlier
 results. So a new record is *incomplete*. Whoever finds it so invalidates `EVERY_TABLE`,
 which all these results have, and only then marks it as complete.
 
-After a split of the network, only one side's record stays. So a record lists its
-changes, and a process that misses the one which it has last seen makes it incomplete.
+After a split of the network, only one side's record stays, and the other side's writers
+have gone by theirs. So a record lists its changes, among them the death of each host,
+which each side has seen of the other. A process that misses a change which it has seen
+makes the record incomplete.
 """
 
 from __future__ import annotations
@@ -26,8 +28,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final, NamedTuple, final
+
+from xxhash import xxh32_hexdigest
 
 from meshcache.codec.envelope import EVERY_TABLE, tag_hash
 from meshcache.config.config import disabled
@@ -37,25 +41,20 @@ from meshcache.lifecycle import default
 from meshcache.lifecycle.lifecycle import Lifecycle, NodeState
 from meshcache.lifecycle.stores import record_missed_writes
 from meshcache.logs import Logger
-from meshcache.model import MISSING
+from meshcache.model import MISSING, State
 from meshcache.operations.invalidations import abandon_hashes, invalidate_hashes
-from meshcache.operations.readers import late_checks, record_checks
 from meshcache.operations.reads import look_up, near_value
+from meshcache.operations.records import SharedRecord, doubted, keepers
 from meshcache.operations.region import NodeSource, Region, open_internal_region
-from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import Steps, limit_waits
-from meshcache.operations.writes import write
-from meshcache.results import UNANSWERED, Unreached
 from meshcache.runtime.loading.held import ANY_TABLE
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.sources import remember_tables
-from meshcache.wire.fields import NO_EXPIRY
-from meshcache.wire.messages import Change, Status, Verb, When
 
-MAX_ATTEMPTS: Final = 8
-"""Attempts to change the record while other processes do."""
 MAX_RECORD_BYTES: Final = 512 * 1024
 """A larger record is replaced, which also removes the functions of earlier releases."""
+MAX_SWEEPS: Final = 3
+"""Attempts to complete a record that others keep replacing."""
 MAX_GLANCE: Final = 0.02
 """Seconds for which a commit waits for a record that was empty so far."""
 
@@ -173,7 +172,7 @@ class Written(NamedTuple):
 
 @final
 class TableRecord:
-    """The record in the cluster of one node. Thread-safe.
+    """The `Keeper` of the record in the cluster of one node. Thread-safe.
 
     Attributes:
         region: has the record. It never waits for a silent host.
@@ -190,6 +189,11 @@ class TableRecord:
         self.written: Written | None = None
         self._trusted: Record | None = None
         self._was_empty: bool | None = None
+        self._record = SharedRecord(_KEY, node_source)
+        self._seen: tuple[Runtime | None, frozenset[str]] = None, frozenset()
+        self._is_late = False
+        self._skips = self._checked_skips = 0
+        keepers.add(self)
 
     def attach(self) -> Runtime | None:
         """Return the node's runtime. A commit must not fail for want of one."""
@@ -220,21 +224,23 @@ class TableRecord:
         record = decode_record(data)
         return record if self._trusts(record) else None
 
-    def _list_own_changes(self) -> frozenset[str]:
-        written = self.written
-        if written is None or written.runtime.closed:
-            return frozenset()
-        return written.record.changes
+    def _list_seen_changes(self) -> frozenset[str]:
+        runtime, changes = self._seen
+        return frozenset() if runtime is None or runtime.closed else changes
 
     def _trusts(self, record: Record) -> bool:
-        """Return whether it is complete, and has all that this process has written."""
+        """Return whether it is complete, and has all that this process has seen."""
         if record is self._trusted:
             return True
-        if not (record.is_complete and record.changes >= self._list_own_changes()):
+        if not (record.is_complete and record.changes >= self._list_seen_changes()):
             return False
         self._trusted = record
-        self._was_empty = not record.readings
+        self._remember(self.region.runtime, record)
         return True
+
+    def _remember(self, runtime: Runtime | None, record: Record) -> None:
+        self._seen = runtime, record.changes
+        self._was_empty = not record.readings
 
     def has_added(
         self,
@@ -294,21 +300,42 @@ class TableRecord:
         The monitor then reads it, and makes up for the commits that went without it.
         """
         record = self.get_near_copy()
-        if record is None and runtime not in late_checks:
+        if record is None and not self._is_late:
             record = yield from limit_waits(self.look_up(runtime), MAX_GLANCE)
         if record is None:
-            late_checks[runtime] = partial(self._catch_up, runtime)
+            self._is_late = True
+            self._skips += 1
+            doubted.add(self)
         return record
 
-    def _catch_up(self, runtime: Runtime) -> Steps[None]:
-        started_for = late_checks.get(runtime)
-        record = yield from self.read(runtime)
-        if record is not None and late_checks.pop(runtime, None) is not started_for:
-            record = yield from self.read(runtime)  # A further commit has gone without.
+    @property
+    def is_in_doubt(self) -> bool:
+        """See `Keeper`."""
+        return self._skips != self._checked_skips
+
+    def uses(self, runtime: Runtime) -> bool:
+        """See `Keeper`."""
+        region = self.region
+        if region.runtime is None and self.is_needed:
+            node = default.find_running() if region.node_source is None else region.node
+            if node is not None and node.state is NodeState.RUNNING:
+                self.attach()
+        return region.runtime is runtime and (self.is_in_use or self.is_in_doubt)
+
+    def restore(self, runtime: Runtime) -> Steps[None]:
+        """See `Keeper`. A process that has never seen the record only learns it."""
+        skips = self._skips
+        if not (yield from self._record.is_reachable(runtime)):
+            return
+        is_new = not self._list_seen_changes() and not self.is_in_doubt
+        record = yield from (self.look_up if is_new else self.read)(runtime)
         if record is None:
-            late_checks[runtime] = partial(self._catch_up, runtime)
-        elif record.readings:
+            return
+        if record.readings and skips != self._checked_skips:
             abandon_hashes(runtime, [EVERY_TABLE])
+        self._checked_skips, self._is_late = skips, False
+        if not record.changes >= (deaths := _name_deaths(runtime)):
+            yield from self._extend(runtime, (), deaths)
 
     def look_up(self, runtime: Runtime) -> Steps[Record | None]:
         """Return the record if it is complete, without changing it."""
@@ -320,47 +347,60 @@ class TableRecord:
         return record if record is not None and self._trusts(record) else None
 
     def _extend(
-        self, runtime: Runtime, readings: Collection[Reading]
+        self,
+        runtime: Runtime,
+        readings: Collection[Reading],
+        deaths: Iterable[str] = (),
     ) -> Steps[Record | None]:
         """Add *readings*, and complete the record; return None if that has failed."""
-        swept = None
-        for _ in range(MAX_ATTEMPTS):
-            key, hashed = self.region.locate_key(runtime, _KEY)
-            own = self._list_own_changes()
-            found = yield from read_one(
-                runtime, key, hashed, ask_owner=True, outage_timeout=0
-            )
-            if found is UNANSWERED:
-                return None
-            old = decode_record(found.value) if found else Record("")
-            is_complete = old.changes >= own and (old.is_complete or old.life == swept)
-            changes = {*old.changes, *own}
+        new, swept = Record(""), None
+        limit = min(MAX_RECORD_BYTES, runtime.config.max_value_bytes)
+
+        def revise(data: bytes) -> Steps[bytes]:
+            nonlocal new
+            yield from ()
+            old, seen = decode_record(data), self._list_seen_changes()
+            is_complete = old.changes >= seen and (old.is_complete or old.life == swept)
+            changes = {*old.changes, *seen, *deaths}
             if not old.readings.issuperset(readings):
                 changes.add(secrets.token_hex(4))
             merged = old.readings.union(readings)
             new = Record(old.life, merged, changes, is_complete=is_complete)
-            limit = min(MAX_RECORD_BYTES, runtime.config.max_value_bytes)
             if len(new.encode()) > limit:
-                self.written = None  # Its changes would fill the new record too.
+                self.written = None
+                self._seen = None, frozenset()  # They would fill the new record too.
                 new = _begin_record(readings, ())
             elif not old.life:
-                new = _begin_record(readings, own)
-            version = found.version if found else When.NOTHING
-            item = Change(key, new.encode(), NO_EXPIRY, when=version)
-            (result,) = yield from write(self.region, runtime, Verb.SET, [item])
-            if isinstance(result, Unreached):
-                return None
-            if result.status is Status.HIT and new.is_complete:
+                new = _begin_record(readings, seen)
+            return new.encode()
+
+        for _ in range(MAX_SWEEPS + 1):
+            if not (yield from self._record.update(runtime, revise)):
+                break
+            if new.is_complete:
                 self.written = Written(runtime, new)
                 self._trusted = None
-                self._was_empty = not new.readings
+                self._remember(runtime, new)
                 return new
-            if result.status is Status.HIT:
-                sender = self.sender if self.is_needed else self.region
-                with suppress(PeerUnavailable):  # The engine keeps trying.
-                    yield from invalidate_hashes(sender, runtime, [EVERY_TABLE])
-                swept = new.life
+            sender = self.sender if self.is_needed else self.region
+            with suppress(PeerUnavailable):  # The engine keeps trying.
+                yield from invalidate_hashes(sender, runtime, [EVERY_TABLE])
+            swept = new.life
         return None
+
+
+def _name_deaths(runtime: Runtime) -> set[str]:
+    """Return a name for the death of each host, on which one side of a split agrees."""
+    members = runtime.members()
+    live = {each.host_id for each in members if each.state <= State.SUSPECT}
+    last = {m.host_id: m for m in sorted(members) if m.state is State.DEAD}
+    return {
+        xxh32_hexdigest(
+            b"%b %d %d" % (member.node_id, member.epoch, member.incarnation)
+        )
+        for host_id, member in last.items()
+        if host_id not in live
+    }
 
 
 def _begin_record(readings: Iterable[Reading], changes: Iterable[str]) -> Record:
@@ -410,19 +450,6 @@ def _find_default_node() -> Lifecycle | None:
         with suppress(ConfigError):
             node = default.find_with_cluster()
     return node
-
-
-def _list_checks(runtime: Runtime) -> list[Steps[object]]:
-    """Return a read of each record that this process has written on a node."""
-    found = ((each, each.written) for each in list_records())
-    return [
-        each.read(runtime)
-        for each, written in found
-        if written and written.runtime is runtime
-    ]
-
-
-record_checks.append(_list_checks)
 
 
 @lru_cache(maxsize=1)

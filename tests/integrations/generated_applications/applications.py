@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from contextlib import nullcontext
 from functools import partial
 from inspect import isawaitable
@@ -13,6 +15,8 @@ from .orms import VARIABLES, bind, bind_variables
 from .plans import NUMBERS, TENANTS, Caller
 
 TTL = 3600
+# A caller with locks checks after a second whether it can go on waiting.
+SLOW_SECONDS = 1.3
 
 
 def finish(coroutine):
@@ -42,6 +46,7 @@ class Application:
     def __init__(self, orm, plan, *, is_cached):
         self._orm, self._plan, self._is_cached = orm, plan, is_cached
         self.events = []
+        self.has_begun_slow_load = threading.Event()
         self._caches = {
             name: meshcache.Cache(name, **orm.cache_options)
             for name in ("memoize", "reports")
@@ -92,6 +97,9 @@ class Application:
         memoized = self._callables[function]
         if function.is_batch:
             return [(await resolve(memoized(function.list_keys(number))))[number]]
+        if function.noted:
+            noted = [self._read_scope(scope) for scope in function.noted]
+            return [await resolve(memoized(number, noted=noted))]
         if len(function.sheets) == 1:
             return [await resolve(memoized(number))]
         return [await resolve(memoized(number, sheet)) for sheet in function.sheets]
@@ -109,6 +117,9 @@ class Application:
         return VARIABLES["tenant"].get()
 
     async def _compute(self, function, number, sheet):
+        if function.is_slow and number not in NUMBERS and self._is_cached:
+            self.has_begun_slow_load.set()
+            time.sleep(SLOW_SECONDS)  # noqa: ASYNC251 - see `finish`
         if function.way == "tag":
             meshcache.tag(make_tag(function, number))
         seen = {name: self._read_scope(name) for name in function.list_observed(number)}
@@ -154,6 +165,14 @@ class Application:
         def load_batch_sync(numbers):
             return finish(load_many(numbers))
 
+        async def load_noted(number, noted):
+            return [*noted, await load(number)]
+
+        def load_noted_sync(number, noted):
+            return finish(load_noted(number, noted))
+
+        if function.noted:
+            return load_noted if function.is_async else load_noted_sync
         if function.is_batch:
             return load_batch if function.is_async else load_batch_sync
         return load if function.is_async else load_sync
@@ -164,6 +183,8 @@ class Application:
         options = {"name": function.name, "identity": "code", "ttl": TTL}
         if function.way == "tags":
             options["tags"] = partial(list_tags, function)
+        if function.noted:
+            options["ignore"] = "noted"
         if function.option:
             variable = VARIABLES.get(function.option)
             options["scope"] = variable.get if variable else None

@@ -10,7 +10,7 @@ from itertools import cycle, islice
 from random import Random
 from typing import NamedTuple
 
-from .plans import BY_HAND, NUMBERS, SHEETS, Caller
+from .plans import BY_HAND, FILLERS, NUMBERS, SHEETS, Caller
 
 
 class Step(NamedTuple):
@@ -42,10 +42,16 @@ class History:
             for each in functions
             if each.way == "set"
         ]
+        if "loops" in self._parts:
+            yield [*self._loop()]
+        if "slow" in self._parts:
+            yield [*self._crowd()]
         episodes = [self._write_at_once, self._write_in_transaction]
         episodes += [self._write_in_transaction]
         episodes += [self._visit] * 2 * ("visits" in self._parts)
         episodes += [self._lag] * 2 * bool(self._parts & {"snapshots", "held"})
+        episodes += [self._write_returning] * 2 * ("returning" in self._parts)
+        episodes += [self._keep] * 2 * ("kept" in self._parts)
         self._random.shuffle(episodes)
         for episode in islice(cycle(episodes), length):
             self._number = self._random.choice(NUMBERS)
@@ -70,7 +76,7 @@ class History:
                 arguments = function.name, caller, self._spell(number)
                 yield Step(self._random.choice(actors), "read", arguments)
 
-    def _draw_change(self, *, may_be_unparsed=True):
+    def _draw_change(self, method=None, *, may_be_unparsed=True):
         """Return a write, and the steps that invalidate it by hand."""
         methods = ["save"]
         methods += ["update_by_key", "update_by_key", "update"] * (
@@ -78,7 +84,7 @@ class History:
         )
         methods += ["save_muted"] * 2 * ("muted" in self._parts)
         methods += ["procedure"] * 4 * ("unparsed" in self._parts and may_be_unparsed)
-        method = self._random.choice(methods)
+        method = method or self._random.choice(methods)
         has_kinds = self._parts & {"unlisted", "undeclared"} and method != "procedure"
         table = self._random.choice(["item", "kind"]) if has_kinds else "item"
         tenant = self._random.choice(self._plan.callers).tenant
@@ -135,14 +141,48 @@ class History:
             yield from write + invalidations
         yield self._end()
 
-    def _lag(self):
-        # Only `depends_on` knows which tables have changed since a snapshot.
-        followed = [
+    def _list_followed(self):
+        """Return the functions that need no invalidation by hand."""
+        return [
             function
             for function in self._plan.list_all()
             if not function.is_page
             and not any(each.way in BY_HAND for each in function.list_functions())
         ]
+
+    def _write_returning(self):
+        write, invalidations = self._draw_change("returning")
+        yield from write
+        yield from self._read("visitor", among=self._list_followed())
+        yield Step("writer", "fetch")
+        yield from invalidations
+
+    def _keep(self):
+        write, invalidations = self._draw_change("save")
+        yield Step("writer", "begin")
+        yield from write + invalidations
+        yield Step("writer", "commit_and_go_on")
+        for _ in range(2):
+            yield from self._read("writer", among=self._list_followed())
+        yield Step("writer", "commit")
+
+    def _loop(self):
+        yield Step("writer", "begin")
+        yield Step("writer", "read_rows")
+        for function in self._list_followed():
+            for number in (0, 1, 0):
+                yield Step("writer", "read", (function.name, Caller(), number))
+        yield Step("writer", "commit")
+
+    def _crowd(self):
+        yield Step("writer", "begin")
+        yield self._note_visit()
+        yield Step("writer", "read_beside_visitor", ("slow", Caller(), FILLERS[0]))
+        yield Step("writer", "commit")
+
+    def _lag(self):
+        # Only `depends_on` knows which tables have changed since a snapshot.
+        followed = self._list_followed()
         write, invalidations = self._draw_change(may_be_unparsed=False)
         yield Step("laggard", "begin")
         yield Step("laggard", "read_rows")

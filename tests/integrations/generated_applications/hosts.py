@@ -8,6 +8,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from copy import deepcopy
+from functools import partial
 from typing import NamedTuple
 
 import meshcache
@@ -71,6 +72,18 @@ class Host:
         if actor == "laggard":
             return None  # Both its own rows and the committed ones are right.
         return answer, self._plain.read(function, caller, number)
+
+    def _read_beside_visitor(self, actor, name, caller, number):
+        read = partial(self._cached.read, self._functions[name], caller, number)
+        first = self._threads["visitor"].submit(read)
+        assert self._cached.has_begun_slow_load.wait(30)
+        return read(), first.result()
+
+    def _fetch(self, actor):
+        self._orm.fetch_returned()
+
+    def _commit_and_go_on(self, actor):
+        self._orm.commit_and_go_on()
 
     def _read_rows(self, actor):
         self._rows = self._orm.read_rows()

@@ -34,7 +34,7 @@ class Excuse(Enum):
     )
     NEW_SCOPE = (
         "guides/invalidation.md",
-        "When a function first reads a scope, its results so far may be loaded again.",
+        "The load that first reads a scope may be repeated, and values from `set` go.",
     )
     WRITTEN = (
         "guides/orm.md",
@@ -66,7 +66,7 @@ class Excuse(Enum):
     )
     FIRST_SNAPSHOT = (
         "reference/api/orm.md",
-        "A function's first loads from a snapshot in a process may not be stored.",
+        "First loads from a snapshot may not be stored, unless they list their tables.",
     )
     FULL_TRANSACTION = (
         "reference/api/orm.md",
@@ -104,6 +104,8 @@ class Transaction:
     results: list = field(default_factory=list)
     # The tables that others have changed since it began.
     outdated: set = field(default_factory=set)
+    # The table and the number of each row whose object its session has kept.
+    kept: set = field(default_factory=set)
     # The functions that it has loaded from its snapshot, and the number of its loads.
     readers: set = field(default_factory=set)
     loads: int = 0
@@ -137,7 +139,7 @@ class Ledger:
 
     def __init__(self, plan, orm, database):
         self._orm = orm
-        self._has_snapshots = bool(plan.parts & {"snapshots", "held"}) or (
+        self._has_snapshots = bool(plan.parts & {"snapshots", "held", "loops"}) or (
             (orm, database) == ("sqlalchemy", "mariadb")
         )
         self._snapshot_readers = set()
@@ -145,7 +147,9 @@ class Ledger:
         self._results = defaultdict(list)
         self._transactions = {}
         # A load that does not use the cache may or may not teach it a scope.
-        self._possible_scopes = {each: each.declared for each in plan.list_all()}
+        self._possible_scopes = {
+            each: {*each.declared, *each.noted} for each in plan.list_all()
+        }
         self._known_scopes = {
             each: self._list_first_scopes(each) for each in plan.list_all()
         }
@@ -171,19 +175,23 @@ class Ledger:
         """Return the results that this step has loaded although they were owed."""
         self._step = index
         caller = next((x for x in step.arguments if isinstance(x, Caller)), None)
-        if step.action not in {"read", "read_rows"}:
+        if step.action not in {"read", "read_rows", "read_beside_visitor", "fetch"}:
             getattr(self, step.action)(step.actor, *step.arguments)
         events = [
             (kind, Call(self._functions[name], number, sheet))
             for kind, name, number, sheet in events
         ]
         loads = [call for kind, call in events if kind == "load"]
+        for call in (call for kind, call in events if kind == "set"):
+            self._learn_scopes_of_set(call.function, caller)
         learners = self._learn_scopes(step.actor, loads, host)
         unstored = dict.fromkeys(
             self._list_first_readers(step.actor, loads, host), Excuse.FIRST_SNAPSHOT
         )
         unstored |= dict.fromkeys(learners, Excuse.NEW_SCOPE)
         needless = []
+        if step.action == "read_beside_visitor":
+            needless += (Result(call, caller, index) for call in loads[1:])
         for kind, call in events:
             if kind == "set":
                 name, number = call.function.name, call.number
@@ -235,6 +243,11 @@ class Ledger:
         for write in transaction.writes:
             self._commit_write(*write)
 
+    def commit_and_go_on(self, actor):
+        kept = {(table, row[1]) for _, table, row in self._transactions[actor].writes}
+        self.commit(actor)
+        self._transactions[actor] = Transaction(kept=kept)
+
     def roll_back(self, actor):
         transaction = self._transactions.pop(actor)
         self._snapshot_readers |= transaction.readers
@@ -255,7 +268,9 @@ class Ledger:
             return
         everything = {("table", table), ("rows", table)}
         narrow = {("table", table), ("row", table, row[1])}
-        self._forget(everything if method == "update" else narrow, excuse)
+        self._forget(
+            everything if method in {"update", "returning"} else narrow, excuse
+        )
         if table not in self._recorded_tables:
             self._forget(everything, Excuse.NEW_RECORD)
 
@@ -268,6 +283,15 @@ class Ledger:
             self._last_excuses[call] = excuse
         for transaction in self._transactions.values():
             transaction.results = [x for x in transaction.results if stays(x.call)]
+
+    def _learn_scopes_of_set(self, function, caller):
+        """A value from `set` counts as having read what its caller has activated."""
+        scopes = ("language", "zone") if function.option != "shared" else ()
+        chosen = {x for x in scopes if getattr(caller, x) != getattr(Caller(), x)}
+        if not chosen <= self._known_scopes[function]:
+            self._forget({("function", function)}, Excuse.NEW_SCOPE)
+        for known in self._known_scopes, self._possible_scopes, self._readable_scopes:
+            known[function] |= chosen
 
     def _learn_scopes(self, actor, loads, host):
         """Return the functions that may have been seen to read a further scope."""
@@ -291,8 +315,8 @@ class Ledger:
             self._readable_scopes[function] |= readable
             if actor not in self._transactions:
                 learnt |= known
-        if learners:
-            self._forget({("function", each) for each in learners}, Excuse.NEW_SCOPE)
+        losers = [each for each in learners if each.is_page or each.way == "set"]
+        self._forget({("function", each) for each in losers}, Excuse.NEW_SCOPE)
         return learners
 
     def _list_first_readers(self, actor, loads, host):
@@ -306,7 +330,11 @@ class Ledger:
             if function.tables and not self._is_bypassed(actor, function)
         }
         transaction.readers |= readers
-        return {function for function, *_ in readers - self._snapshot_readers}
+        return {
+            function
+            for function, *_ in readers - self._snapshot_readers
+            if (function.way, function.tables) != ("table", ("item",))
+        }
 
     def _is_bypassed(self, actor, function):
         transaction = self._transactions.get(actor, Transaction())
@@ -325,7 +353,9 @@ class Ledger:
             self._last_excuses[call] = excuses[0]
         elif transaction.loads > MAX_HELD:
             self._last_excuses[call] = Excuse.FULL_TRANSACTION
-        elif transaction.outdated & find_tables(function):
+        elif transaction.outdated & find_tables(function) or (
+            transaction.kept and transaction.kept & function.list_rows(int(call.number))
+        ):
             self._last_excuses[call] = Excuse.OLD_ROWS
         elif transaction.has_written:
             self._last_excuses[call] = Excuse.UNCOMMITTED

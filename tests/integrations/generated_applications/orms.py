@@ -42,6 +42,12 @@ def write_call(database, connection, key, value):
     return f"SELECT set_value({key}, {value})"
 
 
+def write_returning(database, table, key, value):
+    """Return an update that SQLite commits only when its row is fetched."""
+    update = f"UPDATE {table} SET value = {value} WHERE id = {key}"
+    return update if database.kind == "mariadb" else f"{update} RETURNING id"
+
+
 class Django:
     MODULES = "django.db.models", "django.db.backends.sqlite3.base", "django.core.cache"
 
@@ -153,6 +159,9 @@ class Django:
             rows.filter(pk=key).update(value=value)
         elif method == "update":
             rows.filter(**dict(zip(COLUMNS, row, strict=False))).update(value=value)
+        elif method == "returning":
+            self._cursor = connection.cursor()
+            self._cursor.execute(write_returning(self._database, table, key, value))
         elif method == "procedure":
             with connection.cursor() as cursor:
                 driver = connection.connection
@@ -162,6 +171,10 @@ class Django:
             found.value = value
             with self._mute_signals() if method == "save_muted" else nullcontext():
                 found.save()
+
+    def fetch_returned(self):
+        with self._cursor as cursor:
+            assert cursor.description is None or len(cursor.fetchall()) == 1
 
     @staticmethod
     @contextmanager
@@ -195,9 +208,10 @@ class SqlAlchemy:
         has_tenants = "tenants" in plan.parts
         self.cache_options = {"scope": VARIABLES["tenant"].get} if has_tenants else {}
         self._database, self._open = database, ContextVar("session", default=None)
-        self._holds_objects = "held" in plan.parts
+        self._holds_objects = bool(plan.parts & {"held", "loops"})
         url, async_url = self._list_urls()
         engine = sa.create_engine(url)
+        self._autocommit = sa.create_engine(url, isolation_level="AUTOCOMMIT")
         if "snapshots" in plan.parts:
             engine = self._use_snapshots(engine)
         self._sessions, self._async_engine = orm.sessionmaker(engine), None
@@ -234,8 +248,19 @@ class SqlAlchemy:
 
     @contextmanager
     def begin(self):
-        with self._sessions.begin() as session, bind(self._open, session):
+        with self._sessions() as session, bind(self._open, session):
+            session.begin()
             yield session
+            session.commit()
+
+    def commit_and_go_on(self):
+        session = self._open.get()
+        session.expire_on_commit = False
+        session.commit()
+
+    def fetch_returned(self):
+        with self._connection:
+            assert not self._result.returns_rows or len(self._result.all()) == 1
 
     def _join(self):
         return nullcontext(self._open.get()) if self._open.get() else self.begin()
@@ -271,6 +296,11 @@ class SqlAlchemy:
 
         model, key = self.models[table], find_key(row)
         update = sa.update(model).values(value=value)
+        if method == "returning":
+            self._connection = self._autocommit.connect()
+            text = write_returning(self._database, table, key, value)
+            self._result = self._connection.exec_driver_sql(text)
+            return
         with self._join() as session:
             if method == "update_by_key":
                 session.execute(update.where(model.id == key))
@@ -282,7 +312,8 @@ class SqlAlchemy:
                 driver = session.connection().connection.driver_connection
                 session.execute(sa.text(write_call(self._database, driver, key, value)))
             else:
-                session.get(model, key).value = value
+                session.info["saved"] = saved = session.get(model, key)
+                saved.value = value
                 session.flush()
 
 

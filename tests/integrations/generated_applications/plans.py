@@ -24,13 +24,20 @@ PARTS = {
     "snapshots": "a request reads from a snapshot that is older than a commit",
     "held": "a session holds objects that are older than a commit",
     "updates": "updates by primary key, and by other columns",
+    "returning": "a write in autocommit returns rows, and others read before the fetch",
+    "arguments": "an ignored argument has read the language and the zone",
+    "kept": "a session keeps the object that it has saved, and goes on reading",
+    "loops": "a job fetches all rows, and then calls functions in the same transaction",
+    "slow": "a request that has written calls a slow function beside another caller",
     "muted": "saves while the signals are muted",
 }
 ONLY_FOR = {
     "languages": "django",
     "zones": "django",
     "muted": "django",
+    "arguments": "django",
     "held": "sqlalchemy",
+    "kept": "sqlalchemy",
 }
 
 NUMBERS, SHEETS, TENANTS = range(4), (1, 2), (1, 2)
@@ -70,6 +77,9 @@ class Function:
     option: str | None = None
     # The scopes that its body reads, each with the numbers for which it does.
     observed: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    # The scopes that its caller reads into an ignored argument.
+    noted: tuple[str, ...] = ()
+    is_slow: bool = False
     is_batch: bool = False
     is_async: bool = False
     is_page: bool = False
@@ -105,17 +115,27 @@ class Function:
     def list_observed(self, number):
         return [scope for scope, numbers in self.observed.items() if number in numbers]
 
+    def list_rows(self, number):
+        """Return the table and the number of each row that this call may query."""
+        rows = set()
+        for key in self.list_keys(number):
+            rows |= {(table, key) for table in self.tables}
+            for source, argument in self.list_calls(key):
+                rows |= source.list_rows(argument)
+        return rows
+
     def list_functions(self):
         """Return this function, and all that it is built from."""
         inner = [each for source, _ in self.sources for each in source.list_functions()]
         return list(dict.fromkeys([self, *inner]))
 
     def describe(self):
-        flags = "is_batch", "is_async", "is_page", "primes", "is_report"
+        flags = "is_batch", "is_async", "is_page", "primes", "is_report", "is_slow"
         facts = [flag.removeprefix("is_") for flag in flags if getattr(self, flag)]
         facts += [f"invalidated by {self.way}"] if self.way else []
         facts += [f"scope={self.option}"] if self.option else []
         facts += [f"has the {scope}" for scope in self.given]
+        facts += [f"is given the {scope}" for scope in self.noted]
         facts += [f"queries {table}" for table in self.tables]
         facts += [f"calls {source.name}(n+{by})" for source, by in self.sources]
         for scope, numbers in self.observed.items():
@@ -193,8 +213,10 @@ class Plan:
         if "undeclared" in self.parts:
             for tables in ("item",), ("kind",), ("item", "kind"):
                 self._add_query("undeclared", tables)
-        if self.parts & {"updates", "muted"}:
+        if self.parts & {"updates", "muted", "kept"}:
             self._add_query("rows")
+        if "loops" in self.parts:
+            self._add_query("table")
 
     def _add_readers_of_parts(self):
         if "priming" in self.parts:
@@ -206,6 +228,11 @@ class Plan:
                 price = self._add_query(way)
                 report = self._add(sources=[(price, 0)], is_report=True)
                 self._add_reader([(report, 0)])
+        if "slow" in self.parts:
+            self.functions["slow"] = Function("slow", option="shared", is_slow=True)
+        if "arguments" in self.parts:  # Last, as their callers would read both scopes.
+            for source in self._random.sample(self.list_all(), 2):
+                self._add(sources=[(source, 0)], noted=("language", "zone"))
 
     def _add_pages(self):
         in_url = Caller._fields
@@ -225,6 +252,7 @@ class Plan:
             "scopes": {"tenant": 2, "role": "staff"},
             "languages": {"language": "de"},
             "zones": {"zone": "Asia/Tokyo"},
+            "arguments": {"language": "de", "zone": "Asia/Tokyo"},
         }
         changes = {}
         for part in sorted(self.parts & others.keys()):

@@ -17,7 +17,8 @@ from meshcache.integrations.orm.dependencies import Dependency, Schema
 from meshcache.integrations.orm.readers import take_snapshot
 from meshcache.integrations.orm.sql.statements import Effect, WrittenTables
 from meshcache.memoized.monitor import FunctionMonitor
-from meshcache.operations.readers import late_checks, readers
+from meshcache.model import State
+from meshcache.operations.readers import readers
 from meshcache.operations.steps import run
 from meshcache.operations.writes import delete_many, write_one
 from meshcache.runtime.loading.chain import inherit_tags
@@ -171,6 +172,39 @@ def test_a_record_from_a_split_costs_hits_and_no_invalidation(
     assert "tea" == read.peek("tea")
 
 
+def test_a_process_that_has_only_read_the_record_notices_its_replacement(node, read):
+    read("tea")
+    life, newcomer = tables.records[node].written.record.life, tables.TableRecord(node)
+    runtime = newcomer.attach()
+    run(runtime, newcomer.restore(runtime))
+    replace_record(node, tables.Record(life, (), [life], is_complete=True))
+
+    run(runtime, newcomer.restore(runtime))
+
+    assert MISSING is read.peek("tea")
+
+
+@pytest.mark.parametrize("has_survived", [False, True])
+def test_a_dead_host_costs_results_only_if_its_own_record_stays(
+    node, read, monkeypatch, has_survived
+):
+    read("tea")
+    source = tables.records[node]
+    runtime, before = source.attach(), source.written.record
+    dead = node.me._replace(node_id=bytes(16), store=7, state=State.DEAD)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(runtime), "members", lambda _: (node.me, dead))
+        run(runtime, source.restore(runtime))
+    if has_survived:  # Its side of the split has seen this one die.
+        changes = {*before.changes, "theirs"}
+        theirs = tables.Record(before.life, before.readings, changes, is_complete=True)
+        replace_record(node, theirs)
+
+    run(runtime, source.restore(runtime))
+
+    assert has_survived == (MISSING is read.peek("tea"))
+
+
 def test_an_idle_process_notices_a_record_from_a_split(node, read, until):
     read("tea")
     life = tables.records[node].written.record.life
@@ -255,6 +289,7 @@ def test_a_writer_without_depends_on_makes_up_for_a_record_that_was_late(
     unasked = tables.TableRecord(node)
     runtime = unasked.attach()
     run(runtime, unasked.read(runtime))
+    assert unasked.is_unused
     read("tea")
     with monkeypatch.context() as patch:
         patch.setattr(unasked, "get_near_copy", lambda: None)
@@ -264,7 +299,7 @@ def test_a_writer_without_depends_on_makes_up_for_a_record_that_was_late(
         run(runtime, commit.consult())
         assert (set(), "tea") == (commit.tags, read.peek("tea"))
 
-    until(lambda: MISSING is read.peek("tea") and not late_checks)
+    until(lambda: MISSING is read.peek("tea") and not unasked.is_in_doubt)
 
 
 def test_a_disabled_commit_costs_a_lingering_store_only_results_with_tables(
