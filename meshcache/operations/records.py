@@ -99,11 +99,6 @@ class SharedRecord:
             )
         )
 
-    def is_reachable(self, runtime: Runtime) -> Steps[bool]:
-        """Return whether its host answers, without a warning if it does not."""
-        found = yield from read_one(runtime, self._key, self._hashed, waits=False)
-        return found is not UNANSWERED
-
     def announce(self, runtime: Runtime) -> Steps[None]:
         """Mark it as changed on all hosts that answer, by a tag that no entry has."""
         return invalidate_hashes(self._region, runtime, [self._hashed])

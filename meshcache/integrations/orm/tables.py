@@ -325,8 +325,6 @@ class TableRecord:
     def restore(self, runtime: Runtime) -> Steps[None]:
         """See `Keeper`. A process that has never seen the record only learns it."""
         skips = self._skips
-        if not (yield from self._record.is_reachable(runtime)):
-            return
         is_new = not self._list_seen_changes() and not self.is_in_doubt
         record = yield from (self.look_up if is_new else self.read)(runtime)
         if record is None:
@@ -342,7 +340,9 @@ class TableRecord:
         if (record := self.get_near_copy()) is not None:
             return record
         key, hashed = self.region.locate_key(runtime, _KEY)
-        cached = yield from look_up(self.region, runtime, _KEY, key, hashed)
+        cached = yield from look_up(
+            self.region, runtime, _KEY, key, hashed, waits=False
+        )
         record = None if cached is None else decode_record(cached.value)
         return record if record is not None and self._trusts(record) else None
 
