@@ -291,13 +291,16 @@ class Notes:
         self._departed = known = {n: known.get(n, now) for n in (*gone, *markers)}
         watched = [n for n, since in known.items() if now < since + WATCH_SECONDS]
         for node_id in markers.keys() - watched:
-            markers[node_id].unlink(missing_ok=True)
+            _remove_marker(markers[node_id])
         return watched
 
     def _find_markers(self) -> Iterator[tuple[bytes, Path]]:
         """Yield those of this host's dead writers, of which gossip may not know."""
         folder = self._runtime.handle.path
-        for path in () if folder is None else folder.glob(f"{_MARKER}.*"):
+        paths: list[Path] = []
+        with suppress(OSError):  # The process may have become another user's.
+            paths += () if folder is None else folder.glob(f"{_MARKER}.*")
+        for path in paths:
             with suppress(ValueError):
                 _, process, node_id = path.name.split(".")
                 if not self._runtime.store.is_alive(int(process)):
@@ -318,7 +321,12 @@ class Notes:
         if self._list_idle(monotonic()):
             yield from limit_waits(self._erase(monotonic()), MAX_FIRST_WAIT)
         if self._marker is not None and len(self._free) == SLOTS:
-            self._marker.unlink(missing_ok=True)
+            _remove_marker(self._marker)
+
+
+def _remove_marker(path: Path) -> None:
+    with suppress(OSError):
+        path.unlink()
 
 
 def _is_done(results: object) -> bool:
