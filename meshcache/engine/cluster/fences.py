@@ -70,12 +70,6 @@ def end_return(row: HostRow) -> None:
     row.rejoin &= ~Rejoin.NOT_FENCED
 
 
-def record_fetch(row: HostRow | None) -> None:
-    """Record that a host fetches entries, and so has discarded its outdated ones."""
-    if row is not None and row.rejoin & Rejoin.UNMERGED:
-        row.rejoin &= ~Rejoin.UNMERGED
-
-
 def record_backlog_end(
     manager: PartitionManager, store: int, now: float
 ) -> StoreSteps[None]:
@@ -124,12 +118,28 @@ class Fences:
         row = self._store.backups.find_row(member.store)
         return row is not None and self.read_state(row) in _UNFENCED
 
+    def record_fetch(self, store: int) -> None:
+        """Record that a host fetches entries, and so has discarded its outdated ones.
+
+        It may first claim only those that it lacks. But one that was paused claims
+        a few at a time, and serves none of the rest, so the wait for those is short.
+        """
+        row = self._store.backups.find_row(store)
+        if row is None or not row.rejoin & Rejoin.UNMERGED:
+            return
+        is_early = self._has_returned_within(store, MAX_UNFENCED_SECONDS)
+        if not (is_early and self._ownership.review().misplaced):
+            row.rejoin &= ~Rejoin.UNMERGED
+
+    def _has_returned_within(self, store: int, seconds: float) -> bool:
+        cursor = self._outbox.cursors.read().get(store)
+        return cursor is not None and self._context.now < cursor.met_at + seconds
+
     def _is_unmerged(self, member: Member) -> bool:
         row = self._store.backups.find_row(member.store)
         if not (member.weight and row and row.rejoin & Rejoin.UNMERGED):
             return False
-        cursor = self._outbox.cursors.read().get(member.store)
-        if cursor is None or self._context.now >= cursor.met_at + MAX_UNMERGED_SECONDS:
+        if not self._has_returned_within(member.store, MAX_UNMERGED_SECONDS):
             return False
         review = self._ownership.review()
         return bool(review.misplaced or review.leaving)

@@ -411,6 +411,21 @@ def test_a_caller_does_not_overtake_the_release_of_its_own_host_s_side(world):
     assert NEW == cluster.read_during(replies)
 
 
+def test_a_fetch_before_the_release_of_that_side_does_not_end_the_wait(world):
+    cluster = Cluster(world, LOOSE, HEALTHY)
+    cluster.change_without_loose_host()
+    claims = Hold(cluster, *CLAIMS, by=LOOSE)
+    cluster.heal()
+    cluster.wait(lambda: claims.held)
+    fences = cluster.engine(HEALTHY).cluster.fences
+    fences.record_fetch(cluster.store(LOOSE).shared.host)
+    claims.release()
+
+    replies = cluster.await_release(by=HEALTHY, to=LOOSE)
+
+    assert NEW == cluster.read_during(replies)
+
+
 def test_a_caller_waits_only_until_the_other_host_fetches_that_side(world):
     cluster = Cluster(world, LOOSE, HEALTHY)
     cluster.change_without_loose_host()
