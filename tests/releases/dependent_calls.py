@@ -8,6 +8,7 @@ from django.conf import settings
 from django.utils import translation
 
 import meshcache
+import meshcache.testing
 from meshcache.integrations.django import depends_on
 
 settings.configure(
@@ -29,7 +30,8 @@ class Tea(django.db.models.Model):  # noqa: DJ008 - it is never displayed
         app_label = "shop"
 
 
-with django.db.connection.schema_editor() as editor:
+# Each process has its own copy of one database, so this is no write to its tables.
+with meshcache.testing.isolated(), django.db.connection.schema_editor() as editor:
     editor.create_model(Shelf)
     editor.create_model(Tea)
 
