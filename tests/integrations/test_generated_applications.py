@@ -61,5 +61,17 @@ def test_all_parts_pass_on_a_database_server(orm, database):
 
 @pytest.mark.release
 @pytest.mark.parametrize("orm", ORMS)
+@pytest.mark.parametrize(
+    ("program", "layout"), [("pgbouncer", "--pooler"), ("postgres", "--lag 10")]
+)
+def test_all_parts_pass_behind_a_pooler_and_with_a_replica(orm, program, layout):
+    if not find_program(program):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {program}")
+
+    run_oracle(orm, ["all"], f"--seeds 0 --database postgresql {layout}")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("orm", ORMS)
 def test_all_parts_pass_on_three_hosts_of_which_one_dies(orm):
     run_oracle(orm, ["all"], "--seeds 0-3 --length 30 --hosts 3")

@@ -17,6 +17,7 @@ from uuid import uuid4
 from .databases import RUNNERS, run_database
 from .histories import History
 from .hosts import HostFailed, Remote
+from .layouts import Lag, run_pooler, run_replica
 from .ledger import Ledger
 from .orms import ORMS
 from .plans import PARTS, Plan, list_parts
@@ -27,8 +28,10 @@ FINDINGS = "wrong answers", "needless loads", "errors"
 class Run:
     """One history, with both sides of the oracle."""
 
-    def __init__(self, plan, orm, database):
-        self._plan, self.ledger = plan, Ledger(plan, orm, database)
+    def __init__(self, plan, orm, database, lag):
+        self._plan = plan
+        self._lag = lag
+        self.ledger = Ledger(plan, orm, database, has_replica=lag is not None)
         self._log = []
         self.totals, self.reports = Counter(), {}
 
@@ -39,7 +42,9 @@ class Run:
                 hosts.pop().kill()
                 self.ledger.lose_host()
             places = {actor: random.choice(hosts) for actor in ("writer", "laggard")}
-            for step in steps:
+            for step in (
+                steps if self._lag is None else self._lag.hold_back(steps, random)
+            ):
                 try:
                     host = places.get(step.actor) or random.choice(hosts)
                     self._judge(step, host, host.call("take", step))
@@ -109,14 +114,16 @@ def start_hosts(options, database, plan):
         yield hosts
 
 
-def check_part(options, database, name):
+def check_part(options, database, lag, name):
     """Print the findings and the totals of a part; return whether it has passed."""
     parts = set(list_parts(options.orm) if name == "all" else name.split("+"))
     totals, excuses, failed = Counter(), Counter(), []
     for seed in options.seeds:
         database.reset()
+        if lag is not None:
+            lag.catch_up()
         plan = Plan(parts, seed)
-        run = Run(plan, options.orm, options.database)
+        run = Run(plan, options.orm, options.database, lag)
         try:
             with start_hosts(options, database, plan) as hosts:
                 run.play(hosts, options.length)
@@ -157,6 +164,14 @@ def parse_options():
     parser.add_argument("--length", type=int, default=10, help="writes for each seed")
     parser.add_argument("--database", choices=RUNNERS, default="sqlite")
     parser.add_argument(
+        "--lag",
+        type=float,
+        help="PostgreSQL gets a replica, up to so many seconds late",
+    )
+    parser.add_argument(
+        "--pooler", action="store_true", help="PostgreSQL is behind pgbouncer"
+    )
+    parser.add_argument(
         "--hosts", type=int, default=1, help="of several, one is killed"
     )
     parser.add_argument(
@@ -180,8 +195,16 @@ def main():
     for module in modules:
         import_module(module)
     gc.freeze()
-    with run_database(options.database) as database:
-        verdicts = [check_part(options, database, name) for name in options.parts]
+    with run_database(options.database) as server, ExitStack() as stack:
+        database = server
+        lag = None
+        if options.pooler:
+            database = stack.enter_context(run_pooler(server))
+        if options.lag is not None:
+            replica = stack.enter_context(run_replica(server))
+            database = database._replace(replica=replica.path)
+            lag = Lag(server, replica, options.lag)
+        verdicts = [check_part(options, database, lag, name) for name in options.parts]
     return 0 if all(verdicts) else 1
 
 

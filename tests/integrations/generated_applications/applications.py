@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import meshcache
 
-from .orms import VARIABLES, bind, bind_variables
+from .orms import USES_REPLICA, VARIABLES, bind, bind_variables
 from .plans import NUMBERS, TENANTS, Caller
 
 TTL = 3600
@@ -46,6 +46,7 @@ class Application:
     def __init__(self, orm, plan, *, is_cached):
         self._orm, self._plan, self._is_cached = orm, plan, is_cached
         self.events = []
+        self.may_use_replica = False
         self.has_begun_slow_load = threading.Event()
         self._caches = {
             name: meshcache.Cache(name, **orm.cache_options)
@@ -130,7 +131,8 @@ class Application:
         query = self._orm.query_async if function.is_async else self._orm.query
         for table in function.tables if number in NUMBERS else ():
             row = seen.get("tenant", 1), number, sheet
-            answer.append(await resolve(query(table, row)))
+            with bind(USES_REPLICA, self.may_use_replica and function.has_depends_on):
+                answer.append(await resolve(query(table, row)))
         for source, argument in function.list_calls(number):
             found = await self._call_source(function, source, argument)
             answer += [found] if argument in NUMBERS else []

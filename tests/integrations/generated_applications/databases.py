@@ -17,6 +17,7 @@ from .plans import NUMBERS, SHEETS, TENANTS
 TABLES = "item", "kind", "visit"
 ROWS = [(t, n, s) for t in TENANTS for n in NUMBERS for s in SHEETS]
 PROCEDURE = "CREATE PROCEDURE set_value(row_id int, new_value int) {}"
+COPY = "UPDATE kind_copy SET value = NEW.value WHERE id = NEW.id"
 UPDATE = "UPDATE item SET value = new_value WHERE id = row_id"
 
 
@@ -28,6 +29,8 @@ class Database(NamedTuple):
     kind: str
     # A file for SQLite, the socket's folder for PostgreSQL, and the socket for MariaDB.
     path: str
+    # The same for a replica of PostgreSQL.
+    replica: str = ""
 
     def connect(self):
         if self.kind == "postgresql":
@@ -49,11 +52,20 @@ class Database(NamedTuple):
     def create_tables(self):
         columns = "id int PRIMARY KEY, tenant int, number int, sheet int, value int"
         values = ", ".join(str((find_key(row), *row, 0)) for row in ROWS)
-        for table in TABLES:
+        for table in (*TABLES, "kind_copy"):
             self.execute(
                 f"CREATE TABLE {table} ({columns})",
                 f"INSERT INTO {table} VALUES {values}",
             )
+        action = f"BEGIN {COPY}; END"
+        if self.kind == "postgresql":
+            body = f"LANGUAGE plpgsql AS 'BEGIN {COPY}; RETURN NULL; END'"
+            self.execute(f"CREATE FUNCTION copy_kind() RETURNS trigger {body}")
+            action = "EXECUTE FUNCTION copy_kind()"
+        self.execute(
+            f"CREATE TRIGGER copy_kind AFTER UPDATE ON kind FOR EACH ROW {action}",
+            "CREATE VIEW kind_view AS SELECT * FROM kind_copy",
+        )
 
     def reset(self):
         self.execute(*(f"UPDATE {table} SET value = -id" for table in TABLES))

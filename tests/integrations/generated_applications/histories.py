@@ -85,7 +85,8 @@ class History:
         methods += ["save_muted"] * 2 * ("muted" in self._parts)
         methods += ["procedure"] * 4 * ("unparsed" in self._parts and may_be_unparsed)
         method = method or self._random.choice(methods)
-        has_kinds = self._parts & {"unlisted", "undeclared"} and method != "procedure"
+        reads_kinds = self._parts & {"unlisted", "undeclared", "triggers"}
+        has_kinds = reads_kinds and method != "procedure"
         table = self._random.choice(["item", "kind"]) if has_kinds else "item"
         tenant = self._random.choice(self._plan.callers).tenant
         self._value += 1

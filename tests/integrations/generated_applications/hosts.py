@@ -31,10 +31,19 @@ class HostFailed(Exception):
     pass
 
 
+def choose_rows(answer, lagging, newest):
+    """Return the replica's answer, with the primary's rows where *answer* has those."""
+    parts = answer, lagging, newest
+    if all(isinstance(each, list) and len(each) == len(newest) for each in parts):
+        return [*map(choose_rows, *parts)]
+    return newest if answer == newest else lagging
+
+
 class Host:
     """Each actor has a thread, and so a connection, of its own."""
 
-    def __init__(self, orm, plan):
+    def __init__(self, orm, plan, *, has_replica):
+        self._has_replica = has_replica
         self._orm, self._functions = orm, plan.functions
         self._cached = Application(orm, plan, is_cached=True)
         self._plain = Application(orm, plan, is_cached=False)
@@ -62,6 +71,22 @@ class Host:
         return Outcome(answer, expected, self._cached.events, loads)
 
     def _read(self, actor, name, caller, number):
+        if actor != "visitor" or not self._has_replica:
+            return self._compare(actor, name, caller, number)
+        # A visitor's functions with `depends_on` read from the replica.
+        applications = self._cached, self._plain
+        for each in applications:
+            each.may_use_replica = True
+        answer, lagging = self._compare(actor, name, caller, number)
+        for each in applications:
+            each.may_use_replica = False
+        function = self._functions[name]
+        source = function.sources[0][0] if function.is_page else function
+        return answer, choose_rows(
+            answer, lagging, self._plain.read(source, caller, number)
+        )
+
+    def _compare(self, actor, name, caller, number):
         function = self._functions[name]
         if function.is_page:
             expected = self._plain.read(function.sources[0][0], caller, number)
@@ -108,7 +133,7 @@ def serve(pipe, make_orm, database, plan, options):
     try:
         orm = make_orm(database, plan)
         meshcache.start(**options)
-        host = Host(orm, plan)
+        host = Host(orm, plan, has_replica=bool(database.replica))
         while True:
             name, *arguments = pipe.recv()
             pipe.send(getattr(host, name)(*arguments))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import tempfile
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -61,3 +62,38 @@ def ask(database, sql):
 def has_caught_up(replica, primary):
     position = ask(primary, "SELECT pg_current_wal_flush_lsn()::text")
     return ask(replica, f"SELECT pg_last_wal_replay_lsn() >= '{position}'")
+
+
+def wait_until(condition):
+    end = time.monotonic() + 60
+    while not condition():
+        if time.monotonic() > end:
+            raise TimeoutError("the replica has not followed")
+        time.sleep(0.01)
+
+
+class Lag:
+    """Keeps a replica from applying the commits of an episode, for up to *seconds*."""
+
+    def __init__(self, primary, replica, seconds):
+        self._primary = primary
+        self._replica = replica
+        self._seconds = seconds
+
+    def catch_up(self):
+        ask(self._replica, "SELECT pg_wal_replay_resume()")
+        wait_until(lambda: has_caught_up(self._replica, self._primary))
+
+    def hold_back(self, steps, random):
+        """Yield *steps*, and the visitor's reads again before and after catching up."""
+        ask(self._replica, "SELECT pg_wal_replay_pause()")
+        state = "SELECT pg_get_wal_replay_pause_state()"
+        wait_until(lambda: ask(self._replica, state) == "paused")
+        yield from steps
+        reads = [
+            step for step in steps if (step.actor, step.action) == ("visitor", "read")
+        ]
+        time.sleep(random.uniform(0, self._seconds))
+        yield from reads
+        self.catch_up()
+        yield from reads

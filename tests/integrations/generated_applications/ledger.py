@@ -46,7 +46,7 @@ class Excuse(Enum):
     )
     ROLLED_BACK = (
         "reference/api/orm.md",
-        "SQLAlchemy's `depends_on` invalidates when the transaction ends, either way.",
+        "In SQLAlchemy and in MySQL, a rollback invalidates its tables too.",
     )
     REPEATED = (
         "guides/invalidation.md",
@@ -67,6 +67,10 @@ class Excuse(Enum):
     FIRST_SNAPSHOT = (
         "reference/api/orm.md",
         "First loads from a snapshot may not be stored, unless they list their tables.",
+    )
+    LAGGING_REPLICA = (
+        "reference/databases.md",
+        "A load from a replica is stored only if that has had the last write.",
     )
     FULL_TRANSACTION = (
         "reference/api/orm.md",
@@ -137,11 +141,13 @@ def find_tables(function):
 class Ledger:
     """Follows the steps of a history. Its public methods are their actions."""
 
-    def __init__(self, plan, orm, database):
+    def __init__(self, plan, orm, database, *, has_replica):
         self._orm = orm
         self._has_snapshots = bool(plan.parts & {"snapshots", "held", "loops"}) or (
             (orm, database) == ("sqlalchemy", "mariadb")
         )
+        self._has_replica = has_replica
+        self._ignores_rollbacks = orm == "django" and database != "mariadb"
         self._snapshot_readers = set()
         self._functions = plan.functions
         self._results = defaultdict(list)
@@ -252,7 +258,7 @@ class Ledger:
         transaction = self._transactions.pop(actor)
         self._snapshot_readers |= transaction.readers
         self._forget(transaction.invalidated, Excuse.REPEATED)
-        if self._orm == "sqlalchemy":
+        if not self._ignores_rollbacks:
             for write in transaction.writes:
                 self._forget_written(*write, Excuse.ROLLED_BACK)
 
@@ -336,6 +342,10 @@ class Ledger:
             if (function.way, function.tables) != ("table", ("item",))
         }
 
+    def _reads_replica(self, actor, function):
+        is_followed = any(each.has_depends_on for each in function.list_functions())
+        return self._has_replica and actor == "visitor" and is_followed
+
     def _is_bypassed(self, actor, function):
         transaction = self._transactions.get(actor, Transaction())
         return not transaction.bypassed.isdisjoint(function.list_functions())
@@ -351,6 +361,8 @@ class Ledger:
         transaction.loads += transaction.has_written
         if excuses := [unstored[x] for x in function.list_functions() if x in unstored]:
             self._last_excuses[call] = excuses[0]
+        elif self._reads_replica(actor, function):
+            self._last_excuses[call] = Excuse.LAGGING_REPLICA
         elif transaction.loads > MAX_HELD:
             self._last_excuses[call] = Excuse.FULL_TRANSACTION
         elif transaction.outdated & find_tables(function) or (

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from .databases import TABLES, find_key
 
 VARIABLES = {"tenant": ContextVar("tenant"), "role": ContextVar("role")}
+USES_REPLICA = ContextVar("uses_replica", default=False)
 COLUMNS = "tenant", "number", "sheet", "value"
 NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
 
@@ -61,9 +62,15 @@ class Django:
         if self._has_tenants:
             backend["KEY_FUNCTION"] = lambda key, *_: f"{self._get_tenant()}:{key}"
         has_middleware = "languages" in plan.parts and plan.seed % 2
+        primary = self._describe_database("snapshots" in plan.parts)
         settings.configure(
             CACHES={"default": backend},
-            DATABASES={"default": self._describe_database("snapshots" in plan.parts)},
+            DATABASES={"default": primary}
+            | (
+                {"replica": primary | {"HOST": database.replica}}
+                if database.replica
+                else {}
+            ),
             INSTALLED_APPS=["meshcache"],
             LANGUAGE_CODE="en",
             MIDDLEWARE=["django.middleware.locale.LocaleMiddleware"] * has_middleware,
@@ -76,11 +83,14 @@ class Django:
         from meshcache.integrations.django import depends_on
 
         self.models = {table: self._define_model(table) for table in TABLES}
+        self._read_models = self.models.copy()
+        if "triggers" in plan.parts:
+            self._read_models["kind"] = self._define_model("kind_view")
         self.begin, self.depends_on = transaction.atomic, depends_on
         self.cache_options = {}
 
     def _describe_database(self, has_snapshots):
-        kind, path = self._database
+        kind, path, _ = self._database
         if kind == "sqlite":
             return {"ENGINE": "django.db.backends.sqlite3", "NAME": path}
         if kind == "postgresql":
@@ -142,11 +152,15 @@ class Django:
 
         return await sync_to_async(function)(*arguments)
 
+    def _get_rows(self, table):
+        alias = "replica" if USES_REPLICA.get() else "default"
+        return self._read_models[table].objects.using(alias)
+
     def query(self, table, row):
-        return self.models[table].objects.get(pk=find_key(row)).value
+        return self._get_rows(table).get(pk=find_key(row)).value
 
     async def query_async(self, table, row):
-        return (await self.models[table].objects.aget(pk=find_key(row))).value
+        return (await self._get_rows(table).aget(pk=find_key(row))).value
 
     def read_rows(self):
         return [list(model.objects.all()) for model in self.models.values()]
@@ -202,8 +216,17 @@ class SqlAlchemy:
 
         from meshcache.integrations.sqlalchemy import depends_on
 
+        if database.kind == "postgresql":
+            # A pooler may give a prepared statement's next run to another connection.
+            @sa.event.listens_for(sa.Engine, "do_connect")
+            def prepare_nothing(_dialect, _record, _arguments, options):
+                options["prepare_threshold"] = None
+
         base = orm.declarative_base()
         self.models = {table: self._define_model(base, table) for table in TABLES}
+        self._read_models = self.models.copy()
+        if "triggers" in plan.parts:
+            self._read_models["kind"] = self._define_model(base, "kind_view")
         self.depends_on, self.serve = depends_on, bind_variables
         has_tenants = "tenants" in plan.parts
         self.cache_options = {"scope": VARIABLES["tenant"].get} if has_tenants else {}
@@ -214,6 +237,9 @@ class SqlAlchemy:
         self._autocommit = sa.create_engine(url, isolation_level="AUTOCOMMIT")
         if "snapshots" in plan.parts:
             engine = self._use_snapshots(engine)
+        if database.replica:
+            replica = sa.create_engine(url.replace(database.path, database.replica))
+            self._replica_sessions = orm.sessionmaker(replica)
         self._sessions, self._async_engine = orm.sessionmaker(engine), None
         if "async" in plan.parts and async_url:
             from sqlalchemy.ext.asyncio import create_async_engine
@@ -221,7 +247,7 @@ class SqlAlchemy:
             self._async_engine = create_async_engine(async_url, poolclass=sa.NullPool)
 
     def _list_urls(self):
-        kind, path = self._database
+        kind, path, _ = self._database
         if kind == "sqlite":
             return f"sqlite:///{path}", f"sqlite+aiosqlite:///{path}"
         if kind == "mariadb":
@@ -274,17 +300,18 @@ class SqlAlchemy:
         return function(*arguments)
 
     def query(self, table, row):
-        with self._join() as session:
-            rows = session.query(self.models[table])
+        join = self._replica_sessions if USES_REPLICA.get() else self._join
+        with join() as session:
+            rows = session.query(self._read_models[table])
             return rows.filter_by(id=find_key(row)).one().value
 
     async def query_async(self, table, row):
         from sqlalchemy.ext.asyncio import AsyncSession
 
-        if self._open.get() or not self._async_engine:
+        if self._open.get() or USES_REPLICA.get() or not self._async_engine:
             return self.query(table, row)
         async with AsyncSession(self._async_engine) as session:
-            return (await session.get(self.models[table], find_key(row))).value
+            return (await session.get(self._read_models[table], find_key(row))).value
 
     def read_rows(self):
         rows = [self._open.get().query(model).all() for model in self.models.values()]

@@ -21,6 +21,7 @@ PARTS = {
     "unparsed": "writes by a procedure, which the writer invalidates by hand",
     "unlisted": "functions read a table that their `depends_on` does not list",
     "undeclared": "`@depends_on()` without models",
+    "triggers": "functions read a view of the copy that a trigger keeps of a table",
     "snapshots": "a request reads from a snapshot that is older than a commit",
     "held": "a session holds objects that are older than a commit",
     "updates": "updates by primary key, and by other columns",
@@ -210,7 +211,7 @@ class Plan:
         if "unlisted" in self.parts:
             self._add_query("rows", ("item", "kind"))
             self._add_query("table", ("item", "kind"))
-        if "undeclared" in self.parts:
+        if self.parts & {"undeclared", "triggers"}:
             for tables in ("item",), ("kind",), ("item", "kind"):
                 self._add_query("undeclared", tables)
         if self.parts & {"updates", "muted", "kept"}:
