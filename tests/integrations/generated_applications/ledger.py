@@ -147,6 +147,8 @@ class Ledger:
             (orm, database) == ("sqlalchemy", "mariadb")
         )
         self._has_replica = has_replica
+        # Only a load learns from the catalog that a procedure writes the items.
+        self._has_procedure = database != "sqlite"
         self._ignores_rollbacks = orm == "django" and database != "mariadb"
         self._snapshot_readers = set()
         self._functions = plan.functions
@@ -339,7 +341,8 @@ class Ledger:
         return {
             function
             for function, *_ in readers - self._snapshot_readers
-            if (function.way, function.tables) != ("table", ("item",))
+            if self._has_procedure
+            or (function.way, function.tables) != ("table", ("item",))
         }
 
     def _reads_replica(self, actor, function):

@@ -29,8 +29,7 @@ from meshcache.runtime.loading.scopes import ScopeReader, Unreadable
 
 MAX_MODELS: Final = 8192
 
-_ADDRESS: Final = "ENGINE", "NAME", "HOST", "PORT", "USER", "OPTIONS"
-_COPIED: Final = "ENGINE", "NAME", "USER", "PASSWORD"
+_COPIED: Final = "ENGINE", "NAME", "USER", "PASSWORD", "OPTIONS"
 """The settings that a replica has in common with its primary."""
 
 _log: Final = Logger("meshcache.integrations")
@@ -41,8 +40,8 @@ _key_thread: Final = ContextVar("meshcache_routing_thread", default=0)
 """The thread that has last asked the routers for a key."""
 
 
-def _describe(alias: str, *keys: str) -> str:
-    return repr([connections.settings[alias].get(key) for key in keys])
+def _describe(alias: str) -> str:
+    return repr([connections.settings[alias].get(key) for key in _COPIED])
 
 
 @final
@@ -73,23 +72,17 @@ class _Aliases:
             self._find_primaries()
 
     def _find_primaries(self) -> None:
-        originals = {}
-        first: dict[str, str] = {}
-        for alias in sorted([*connections.settings], key=DEFAULT_DB_ALIAS.__ne__):
-            is_private = "memory" in _describe(alias, "NAME")
-            same = first.setdefault(
-                alias if is_private else _describe(alias, *_ADDRESS), alias
-            )
-            originals[alias] = (
-                connections.settings[alias].get("TEST", {}).get("MIRROR") or same
-            )
+        originals = {
+            alias: found.get("TEST", {}).get("MIRROR") or alias
+            for alias, found in [*connections.settings.items()]
+        }
         self._has_several = len({*originals.values()}) > 1
         # Tenants can have those settings in common too, which hides the primary.
         namesakes: dict[str, list[str]] = {}
         for alias in {*originals.values()} & originals.keys() - self._replicas:
-            namesakes.setdefault(_describe(alias, *_COPIED), []).append(alias)
+            namesakes.setdefault(_describe(alias), []).append(alias)
         for alias in self._replicas & originals.keys():
-            found = namesakes.get(_describe(alias, *_COPIED), [])
+            found = namesakes.get(_describe(alias), [])
             if len(found) == 1:
                 originals[alias] = found[0]
         self._primaries = originals
