@@ -272,12 +272,13 @@ class Ledger:
             transaction.outdated.add(table)
 
     def _forget_written(self, method, table, row, excuse):
-        if method == "procedure":
+        if method == "procedure" and not self._has_procedure:
             return
         everything = {("table", table), ("rows", table)}
         narrow = {("table", table), ("row", table, row[1])}
         self._forget(
-            everything if method in {"update", "returning"} else narrow, excuse
+            everything if method in {"update", "returning", "procedure"} else narrow,
+            excuse,
         )
         if table not in self._recorded_tables:
             self._forget(everything, Excuse.NEW_RECORD)
