@@ -6,11 +6,22 @@ import gc
 import os
 import tempfile
 import warnings
+from pathlib import Path
 
 import pytest
 
 from tests.integrations.generated_applications.databases import RUNNERS, find_program
 from tests.integrations.generated_applications.layouts import run_replica
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Leave the tests on MariaDB to a release, since it is slow to set up."""
+    for item in items:
+        if item.path.parent == Path(__file__).parent:
+            values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+            if "mariadb" in [*item.fixturenames, *values]:
+                item.add_marker(pytest.mark.release)
 
 
 def run_server(kind, program, driver):

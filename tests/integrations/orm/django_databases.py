@@ -1,6 +1,6 @@
 """Tests of a Django site with several databases; `test_django_databases.py` runs them.
 
-The environment has the paths of a primary, its replica, MariaDB and a folder.
+The environment has the paths of a primary, its replica, MariaDB if any, and a folder.
 """
 
 from __future__ import annotations
@@ -126,6 +126,8 @@ def _teas():
     }
     with isolated():
         for name, cents in prices.items():
+            if name == "mariadb" and not MARIADB:
+                continue
             alias.set(name)
             run("DROP TABLE IF EXISTS tea" + " CASCADE" * (name == "default"))
             run(f"CREATE TABLE tea AS SELECT 1 AS id, {cents} AS price")
@@ -320,7 +322,7 @@ def test_a_level_that_only_the_server_knows_counts():
     assert 6 == price()
 
 
-def test_a_row_that_was_read_uncommitted_goes_with_its_rollback():
+def test_a_row_that_mariadb_has_shown_uncommitted_goes_with_its_rollback():
     alias.set("mariadb")
     with transaction.atomic("mariadb"):
         run(REPRICE)

@@ -15,12 +15,15 @@ pytest.importorskip("django")
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
-def test_a_django_site_with_several_databases(postgresql, replica, mariadb, tmp_path):
-    paths = [postgresql.path, replica.path, mariadb.path, str(tmp_path)]
+@pytest.mark.parametrize("selection", ["not mariadb", "mariadb"])
+def test_a_django_site_with_several_databases(request, postgresql, replica, selection):
+    mariadb = request.getfixturevalue("mariadb").path if selection == "mariadb" else ""
+    folder = request.getfixturevalue("tmp_path")
+    paths = [postgresql.path, replica.path, mariadb, str(folder)]
     tests = Path(__file__).with_name("django_databases.py")
 
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--tb=short", tests],
+        [sys.executable, "-m", "pytest", "-q", "--tb=short", "-k", selection, tests],
         cwd=tests.parents[3],
         env=os.environ | {"DATABASES": json.dumps(paths)},
         capture_output=True,
