@@ -243,8 +243,8 @@ class ScopeCheck:
             return True
         self._adoption.region.counters.unstored()
         self._adoption.region.streak.extend(
-            "it reads a scope that raises, or that is defined anew for each call; "
-            "define that once, or pass scope=None if all callers get the same result"
+            f"{self._adoption.scopes.explain_refusal(read)}; pass scope=None if all "
+            "callers get the same result"
         )
         return False
 

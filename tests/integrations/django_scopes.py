@@ -11,6 +11,7 @@ from hashlib import sha256
 from itertools import product
 from multiprocessing import get_context
 from types import ModuleType
+from unittest import TestCase
 from zoneinfo import ZoneInfo
 
 import django
@@ -215,6 +216,25 @@ def argument_outside_the_key_may_have_read_the_language_or_zone(folder):
 def argument_may_have_read_a_language_that_own_middleware_sets(folder):
     configure(folder, TIME_ZONE="UTC")
     check_opaque_functions()
+
+
+def job_warms_opaque_calls_for_the_site_s_own_language(folder):
+    configure(folder, MIDDLEWARE=[LOCALE])
+    for function in (functions := define_opaque_functions()):
+        function(Row())
+        call_in("en", function, Row())  # What the middleware makes of "en-us".
+    assert len(functions) == len(loads)
+
+
+def urlconf_without_a_name_is_named_in_the_warning(folder):
+    configure(folder)
+    link = memoize(lambda: reverse("tea"))
+    set_urlconf((path("tea", HttpResponse, name="tea"),))
+
+    with TestCase().assertLogs("meshcache") as logs:
+        assert {"/tea"} == {link() for _ in range(30)}
+
+    assert any("its scope 'URLconf'" in line for line in logs.output), logs.output
 
 
 def argument_outside_the_key_costs_a_site_with_one_language_nothing(folder):

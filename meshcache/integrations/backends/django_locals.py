@@ -167,7 +167,8 @@ def follow_locale_settings() -> None:
     """Take the site's own values from its settings."""
     # With the default LANGUAGES, a job has "en-us" where a request has "en".
     code = settings.LANGUAGE_CODE
-    _language.usual = code, code.partition("-")[0]
+    base = code.partition("-")[0]
+    _language.usual = code, base
     _zone.usual = (settings.TIME_ZONE,)
     _urlconf.usual = (str(_name_urlconf(None)),)
     _prefix.usual = "/", f"{(settings.FORCE_SCRIPT_NAME or '').rstrip('/')}/"
@@ -176,6 +177,9 @@ def follow_locale_settings() -> None:
         _language: UNSET if has_locale else code,
         _zone: settings.TIME_ZONE,
     }
+    offered = {each.lower() for each, _ in settings.LANGUAGES}
+    is_replaced = has_locale and code.lower() not in offered and base in offered
+    framework.synonyms = {(_language, code): base} if is_replaced else {}
     if has_locale:
         HttpRequest.LANGUAGE_CODE = _WatchedLanguageCode()
     framework.find_varying()

@@ -3,6 +3,10 @@
 That load would wait for the caller's commit, and the caller for the load. So a load
 leaves a mark in the cache before a statement that can wait for rows. A waiter with
 locks looks for it every second, and runs the loader itself once it is there.
+
+A load can also be held up in ways that leave no mark: behind a migration that waits for
+the caller, for a connection of its pool, or in another caller's load. So that wait has
+a limit of its own.
 """
 
 from __future__ import annotations
@@ -24,6 +28,8 @@ from meshcache.wire.messages import Change, Verb
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between a waiter's looks for the mark."""
+MAX_WAIT_WITH_LOCKS: Final = 10.0
+"""Well below the default `load_timeout`, and the timeouts of connection pools."""
 MARK_MS: Final = 600_000
 RENEWAL_INTERVAL: Final = 60.0
 """Seconds after which a process leaves a mark again, in case it was lost."""

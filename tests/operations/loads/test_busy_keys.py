@@ -187,6 +187,21 @@ def test_a_caller_with_row_locks_knows_its_load_after_each_look_at_them(  # noqa
     assert 2 == waiter.result(PATIENCE)
 
 
+def test_a_caller_with_row_locks_ends_its_wait_for_a_load_without_a_mark(
+    spot, pool, table, until, monkeypatch
+):
+    cache, key = spot.cache(), spot.key()
+    pool.submit(cache.get_or_load, key, table.load)
+    until(lambda: table.loads)
+    monkeypatch.setattr(lease, "followed", [True])
+    monkeypatch.setattr(lease, "may_block_others", lambda: True)
+    monkeypatch.setattr(lease, "MAX_WAIT_WITH_LOCKS", 0.1)
+
+    waiter = pool.submit(cache.get_or_load, key, lambda: "own", load_timeout=600)
+
+    assert "own" == waiter.result(PATIENCE)
+
+
 @pytest.mark.parametrize("kind", ["single", "batch"])
 def test_a_caller_that_has_waited_in_vain_does_not_wait_again_within_its_load(
     spot, pool, table, until, kind
