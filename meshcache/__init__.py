@@ -10,7 +10,8 @@
 docs/reference/api.md lists the stable names, and the pages that describe them.
 """
 
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from meshcache.cache import Cache
 from meshcache.codec.types import register
@@ -49,6 +50,9 @@ from meshcache.operations.lock import Lock
 from meshcache.redaction import show_keys
 from meshcache.runtime.loading.chain import tag, untracked
 from meshcache.runtime.loading.context import carry_state
+
+if TYPE_CHECKING:
+    from meshcache.integrations.orm.outside import ainvalidate_tables, invalidate_tables
 
 _watch_imports()
 
@@ -97,10 +101,12 @@ __all__ = [
     "SerializationError",
     "State",
     "ValueTooLarge",
+    "ainvalidate_tables",
     "ainvalidate_tags",
     "around_loads",
     "bypass",
     "carry_state",
+    "invalidate_tables",
     "invalidate_tags",
     "memoize",
     "memoize_many",
@@ -115,7 +121,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Return `__version__`, read from the installed package when it is asked for."""
+    """Return one of the names that would slow down every program's import."""
+    if name in {"invalidate_tables", "ainvalidate_tables"}:
+        return getattr(import_module("meshcache.integrations.orm.outside"), name)
     if name != "__version__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib.metadata import version  # noqa: PLC0415 - it is slow to import

@@ -42,6 +42,7 @@ from meshcache.cli.options import (
 )
 from meshcache.cli.output import describe_member, escape, print_records, print_table
 from meshcache.cli.session import open_data
+from meshcache.cli.tables import clear_tables, warn_of_tables
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import Kind, tags_of, unwrap
 from meshcache.codec.keys import decode_key, encode_key
@@ -312,7 +313,7 @@ def _describe_unknown(node: Node, cache: str) -> str | None:
     return f"no cache named {cache!r} is in use; {advice}`meshcache caches` lists them"
 
 
-@click.command(short_help="Invalidate a cache, tag or function, or everything.")
+@click.command(short_help="Invalidate a cache, tag, function or table, or everything.")
 @click.argument("cache", required=False)
 @click.option(
     "--tag",
@@ -325,6 +326,13 @@ def _describe_unknown(node: Node, cache: str) -> str | None:
     metavar="[MODULE:]NAME",
     help="Invalidate only the results of this memoized function.",
 )
+@click.option(
+    "--table",
+    "tables",
+    metavar="NAME",
+    multiple=True,
+    help="Invalidate what a commit to this table does; can be repeated.",
+)
 @click.option("--all", "everything", is_flag=True, help="Clear every cache.")
 @join_options
 def clear(
@@ -332,26 +340,31 @@ def clear(
     cache: str | None,
     tags: tuple[str, ...],
     function: str | None,
+    tables: tuple[str, ...],
     everything: bool,
     **options: Any,
 ) -> None:
-    """Invalidate a cache, a tag, a memoized function or everything, on all hosts."""
-    modes = bool(tags) + (function is not None) + everything
+    """Invalidate a cache, tag, memoized function, table or everything, on all hosts."""
+    modes = bool(tags) + (function is not None) + bool(tables) + everything
     if (
         modes > 1
-        or "" in {cache, function}
-        or (not function and everything == bool(cache))
+        or "" in {cache, function, *map(str.strip, tables)}
+        or (not function and bool(everything or tables) == bool(cache))
     ):
         raise click.UsageError(
             "choose what to clear with exactly one of: CACHE, "
-            "CACHE --tag TAG, [CACHE] --function NAME, or --all"
+            "CACHE --tag TAG, [CACHE] --function NAME, --table NAME, or --all"
         )
     with open_data(**options) as node:
+        if tables:
+            clear_tables(node, tables)
+            return
         # An unknown cache is invalidated too: a host that is away may have entries.
         unknown = cache and _describe_unknown(node, cache)
         if cache and tags:
             Cache(cache, node=node).invalidate_tags(*tags)
             done = [f"invalidated {', '.join(map(repr, tags))} in {cache!r}"]
+            warn_of_tables(node, tags)
         else:
             # `cache|function` without a version stands for all stored versions.
             exact = cache if cache and not function and cache.count("|") != 1 else None
