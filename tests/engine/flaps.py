@@ -6,7 +6,8 @@
 The link fails four times, and is back for up to two seconds in between. Most cuts end
 just when the flapping host has declared another one dead. The healthy hosts write and
 read throughout, and must always read the last confirmed value. `Scene.check_cut` also
-asks all the time whether they would, if the flapping host vanished for good.
+asks all the time whether they would, if the flapping host vanished for good. A read
+may miss only after its whole `outage_timeout`, and is then reported.
 
 A seed fixes the whole run, and its remainder chooses one of the `LAYOUTS`. What the
 flapping host confirms to its own callers may be lost, and a merge can then drop other
@@ -61,6 +62,7 @@ class FlappingScene(Scene):
 
         super().__init__(make_world, None, seed, hosts=layout.hosts, replicas=None)
         self.layout = layout
+        self.timeouts = 0
         self.victim = self.failing = self.rng.choice(["host-0", *self.hosts()])
         self.idle = {self.victim}
         self.keys = self.untouched + self.changing + self.tagged
@@ -72,6 +74,11 @@ class FlappingScene(Scene):
         """Let the flapping host's application write, if it has one."""
         if self.layout.has_own_traffic:
             self.mesh.begin(self.rng.choice(self.sides[1]), self.write_own_key)
+
+    def excuse_timeout(self, began: float) -> bool:
+        has_timed_out = self.simulator.now >= began + self.mesh.config.outage_timeout
+        self.timeouts += has_timed_out
+        return has_timed_out
 
     async def write_own_key(self, seat) -> None:
         cache, key = self.cache(seat), self.rng.choice(self.alone)
@@ -103,14 +110,15 @@ class FlappingScene(Scene):
             self.work(0.02, RETURN_RATE if simulator.now < began + 1 else LOW_RATE)
 
 
-def flap(world, seed: int) -> None:
-    """Play one seed, and check every key after the last cut."""
+def flap(world, seed: int) -> int:
+    """Play one seed, and check every key. Return how many reads have timed out."""
     scene = FlappingScene(world, seed, LAYOUTS[seed % len(LAYOUTS)])
     one_way, hold = scene.rng.random() < 0.6, scene.rng.random() < 0.5
     for _ in range(CUTS):
         scene.cut(one_way=one_way, hold=hold)
         scene.heal()
     scene.recover()
+    return scene.timeouts
 
 
 def main() -> int:
@@ -126,7 +134,8 @@ def main() -> int:
     with simulated_runtime():
         for seed in seeds:
             try:
-                flap(World, seed)
+                if timeouts := flap(World, seed):
+                    print(f"{seed}: {timeouts} reads timed out", flush=True)
             except Exception as error:
                 if len(seeds) == 1:
                     raise

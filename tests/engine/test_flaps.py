@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 def test_a_flapping_host_loses_no_write_that_it_has_confirmed_to_the_others(
     world, seed
 ):
-    flap(world, seed)
+    assert 0 == flap(world, seed), "reads have timed out"
 
 
 def test_a_write_that_one_more_cut_would_lose_is_noticed_without_that_cut(
