@@ -40,7 +40,7 @@ from meshcache.sets import (
     members,
     without,
 )
-from meshcache.store.backups import BackupState, HostRow, Listing
+from meshcache.store.backups import BackupState, Lag, Listing, Rejoin
 from meshcache.store.partitions import split_by_segment
 from meshcache.store.recovery.ledger import digest_hosts
 from meshcache.wire.replication import StreamCursor
@@ -194,19 +194,20 @@ class BackupPlan:
             return {s for s in keeping if host_id_of(s) in self._peers.host_ids}
         holders, known = self._peers.list_holders(), self._store.backups.list_stores()
         listed = self._ownership.hosts().keys() - {shared.host}
-        listed.update(
-            b.store_id for b in self.backups.values() if self._may_live(b.row)
-        )
+        listed.update(b.store_id for b in self.backups.values() if self._may_live(b))
         return listed | {store for store in known if host_id_of(store) in holders}
 
-    def _may_live(self, row: HostRow) -> bool:
+    def _may_live(self, backup: BackupHost) -> bool:
         """Return whether a host that was just declared dead may still have its backups.
 
         Writers then stay with them, and the log can repair them without emptying them.
         """
+        row = backup.row
+        # A third host can be heard again just before a verdict, so the term must fail.
+        is_awaited = bool(backup.listed) and row.lag != Lag.SKIPPED
         # After a wrong date, versions are ahead of the clock.
         age = abs(self._context.wall_ns - time_of(row.dead_version)) / 1e9
-        return age < DOUBT_SECONDS and self._store.backups.may_be_alive(row)
+        return age < DOUBT_SECONDS and (is_awaited or backup.table.may_be_alive(row))
 
     def _update_hosts(self, running: set[int]) -> None:
         """Keep a record of each host, with the backups that it has from before."""
@@ -218,12 +219,20 @@ class BackupPlan:
             if store not in running and host_id not in self._peers.host_ids:
                 self._context.run(self._unlist(store))
             elif host_id in known:
-                self.backups[host_id] = known[host_id]
+                self.backups[host_id] = backup = known[host_id]
+                is_accused = backup.row.is_dead and backup.row.rejoin & Rejoin.AT_FAULT
+                if is_accused and backup.listed:
+                    self._context.run(self._skip_later(store))
             elif row is not None:
                 flow = FlowControl(self._context, self._bandwidth)
                 new = BackupHost(host_id, table, row, len(self._store.segments), flow)
                 self.backups[host_id] = new
                 self._resume(new, listing)
+
+    def _skip_later(self, store: int) -> Task[bool]:
+        """Skip a host after this poll: a skip can finish at once, and then polls."""
+        yield 0.0
+        return (yield from self._terms.skip(store))
 
     def _resume(self, backup: BackupHost, listing: Listing) -> None:
         """Take over the backups that a sibling has listed for a host."""
@@ -241,8 +250,7 @@ class BackupPlan:
 
     def _unlist(self, store: int) -> Task[None]:
         """Forget the backups on a host that is gone, once every host knows that."""
-        yield 0.0  # A skip can finish at once, and then polls.
-        is_skipped = yield from self._terms.skip(store)
+        is_skipped = yield from self._skip_later(store)
         table = self._store.backups
         row = table.find_row(store)
         if is_skipped and row is not None and host_id_of(store) not in self.backups:

@@ -22,7 +22,7 @@ from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.operations.remote.backups import update_backups
 from meshcache.results import ExecutedWrite
-from meshcache.store.backups import BackupState, Rejoin
+from meshcache.store.backups import BackupState, Lag, Rejoin
 from meshcache.store.partitions import State, encode_words, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.shared import Role
@@ -305,11 +305,16 @@ def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
 def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
 
-    def is_kept(seconds, rejoin):
+    plan = engine.replication.backups.plan
+
+    def is_kept(seconds, rejoin, lag=Lag.SKIPPED):
         row.dead_version = version_at(engine.context.wall_ns - seconds * 10**9)
         row.rejoin = rejoin
-        return engine.replication.backups.plan._may_live(row)
+        row.lag = lag
+        return plan._may_live(plan.backups[get_engine(mesh, "host-1").me.host_id])
 
+    assert is_kept(1, Rejoin.AT_FAULT, Lag.REPAIRING)  # No term has failed.
+    assert not is_kept(60, Rejoin.AT_FAULT, Lag.REPAIRING)
     assert is_kept(1, 0)
     assert not is_kept(60, 0)
     assert not is_kept(1, Rejoin.AT_FAULT)

@@ -15,10 +15,11 @@ from meshcache.config.timers import DOUBT_SECONDS, VERDICT_SPREAD
 from meshcache.engine.cluster.fences import MAX_UNFENCED_SECONDS
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.membership.machine import Swim
+from meshcache.model import State as MemberState
 from meshcache.store.backups import Lag, WithdrawReason
 from meshcache.store.partitions import State
 from meshcache.wire.handover import Carried, ClaimMissing, ClaimPartitions
-from meshcache.wire.messages import BackupsAssigned
+from meshcache.wire.messages import Ack, BackupsAssigned, Gossip, Ping, PushPull
 from meshcache.wire.recovery import PartitionsReleased
 from meshcache.wire.replication import (
     AssignBackups,
@@ -30,6 +31,7 @@ from meshcache.wire.replication import (
 )
 from tests.engine.calls import KEYS, OLD, bind, call, settle
 from tests.engine.sweep import Hold
+from tests.simulation.network import Way
 
 pytestmark = pytest.mark.slow
 
@@ -49,8 +51,10 @@ def _keep_lost_connections_from_hastening_verdicts(monkeypatch):
 class Cluster:
     """Hosts of one worker that have stored `OLD`."""
 
-    def __init__(self, world, *hosts: str) -> None:
+    def __init__(self, world, *hosts: str, has_zones: bool = False) -> None:
         self.mesh = world(replicas=None)
+        if has_zones:  # The loose host then needs no witness.
+            self.mesh.zones = {LOOSE: "a", HEALTHY: "b", THIRD: "b"}
         self.simulator = self.mesh.simulator
         self._config = self.mesh.config
         for host in hosts:
@@ -166,6 +170,28 @@ def test_its_own_verdict_does_not_let_a_host_skip_its_backups(world):
 
     awaited = [loose.backups.list_awaited(find_partition(key)) for key in keys]
     assert {1} == {*map(len, awaited)}
+
+
+def test_a_verdict_that_a_third_host_does_not_share_empties_no_backup(world):
+    cluster = Cluster(world, LOOSE, HEALTHY, THIRD, has_zones=True)
+    seat = cluster.simulator.seats[cluster.mesh.node_on(LOOSE)]
+    row = cluster.store(LOOSE).backups.find_row(cluster.store(HEALTHY).shared.host)
+    Hold(cluster, PushVersioned, by=LOOSE)
+    # As if a suspicion from before a cut had ended just when the link was back.
+    verdict = Gossip(
+        cluster.engine(THIRD).me,
+        (cluster.engine(HEALTHY).me._replace(state=MemberState.DEAD),),
+    )
+    gossip = Hold(cluster, Gossip, Ping, Ack, PushPull, to=LOOSE)
+    effects = seat.machine.receive(verdict, Way("nobody", 0), cluster.mesh._now(seat))
+    cluster.mesh._apply(seat, effects)
+    cluster.wait(lambda: row.is_dead)
+    cluster.simulator.advance(0.1)
+
+    gossip.release()
+    cluster.simulator.advance(3.0)
+
+    assert OLD == cluster.read_without_loose_host()
 
 
 def test_the_survivor_of_two_hosts_skips_its_backups_at_the_first_write(world):
