@@ -10,7 +10,8 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
+from itertools import cycle
 
 import django
 import pymysql
@@ -23,6 +24,7 @@ from django.test.utils import CaptureQueriesContext
 import meshcache
 from meshcache.integrations.django import depends_on
 from meshcache.integrations.orm.databases import replicas
+from meshcache.integrations.orm.django import routers
 from meshcache.testing import isolated
 from tests.integrations.generated_applications.databases import Database
 from tests.integrations.generated_applications.layouts import ask, has_caught_up
@@ -53,6 +55,8 @@ settings.configure(
 django.setup()
 
 alias = ContextVar("alias", default="default")
+must_query = ContextVar("must_query", default=False)
+shards = cycle(TENANTS)
 local = threading.local()
 loads = []
 
@@ -61,6 +65,10 @@ class Router:
     """Like many, it pins its caller to the primary at a write."""
 
     def db_for_read(self, model, **_):
+        if model._meta.model_name == "country":
+            return next(shards)
+        if must_query.get():
+            run("SELECT 1")
         return getattr(local, "alias", alias.get())
 
     def db_for_write(self, model, **_):
@@ -79,6 +87,16 @@ class Tea(models.Model):
 
     def __str__(self):
         return str(self.price)
+
+
+class Country(models.Model):
+    """Each tenant's database has a copy."""
+
+    class Meta:
+        app_label = "shop"
+
+    def __str__(self):
+        return str(self.pk)
 
 
 def read_price():
@@ -156,6 +174,26 @@ def test_each_tenant_gets_its_own_row_and_its_hits(function):
         assert str(TENANTS.index(name)) in str(function())
 
     assert TENANTS == loads
+
+
+def test_a_model_that_all_tenants_have_does_not_make_their_databases_one():
+    routers.aliases._find_primaries()  # It forgets the choices of earlier tests.
+    meshcache.memoize(name="countries")(lambda: router.db_for_read(Country))()
+
+    assert [0, 1, 2] == [alias.set(name) and plain_price() for name in TENANTS]
+
+
+@pytest.mark.parametrize(
+    ("roles", "primary"),
+    [(["reader"], "default"), (["reader", "reader"], "default"), (["a", "b"], None)],
+)
+def test_a_replica_may_have_its_own_role_unless_roles_are_tenants(
+    monkeypatch, roles, primary
+):
+    copies = {f"copy {n}": postgresql | {"USER": role} for n, role in enumerate(roles)}
+    monkeypatch.setattr(connections, "settings", connections.settings | copies)
+
+    assert primary == routers._find_primary("copy 0", {"default", "north"}, {*copies})
 
 
 def test_an_invalidation_reaches_all_tenants():
@@ -348,9 +386,12 @@ def test_a_write_that_mariadb_keeps_despite_a_rollback_counts(engine, statements
     assert 6 == price()
 
 
-# This teaches the process something lasting about its routers, so it comes last.
+@pytest.fixture
+def _forget_routers(monkeypatch):
+    monkeypatch.setattr(routers.aliases, "needs_thread", False)
 
 
+@pytest.mark.usefixtures("_forget_routers")
 def test_a_task_whose_tenant_only_the_orm_s_thread_has_runs_uncached(caplog):
     async def ask_price():
         return await find_price()
@@ -362,4 +403,15 @@ def test_a_task_whose_tenant_only_the_orm_s_thread_has_runs_uncached(caplog):
     finally:
         del local.alias
 
-    assert 1 == caplog.text.count("read the tenant from their thread")
+    assert 1 == caplog.text.count("read from their thread")
+
+
+@pytest.mark.usefixtures("_forget_routers")
+def test_a_task_whose_router_queries_gets_its_own_tenant_s_row():
+    async def ask_price(name):
+        alias.set(name)
+        must_query.set(True)
+        return await find_price()
+
+    for name in TENANTS * 2:
+        assert TENANTS.index(name) == Context().run(async_to_sync(ask_price), name)

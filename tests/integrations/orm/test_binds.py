@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from contextvars import ContextVar
 from itertools import cycle
+from threading import get_ident
 from types import SimpleNamespace
 
 import pytest
@@ -134,6 +137,39 @@ def test_a_session_in_an_ignored_object_counts(connect):
             assert name == find_name(SimpleNamespace(session=session))
 
 
+def test_a_hidden_argument_without_a_database_is_ignored():
+    double = meshcache.memoize(name="double", ignore=["hidden"])(
+        lambda n, hidden: 2 * n
+    )
+
+    async def call():
+        mock = orm.Session(sa.create_mock_engine("sqlite://", print))
+        return [double(2, hidden) for hidden in (asyncio.current_task(), mock)]
+
+    assert [4, 4] == asyncio.run(call())
+
+
+def test_set_finds_the_only_engine_before_its_first_use(tmp_path):
+    program = f"""
+import meshcache, sqlalchemy as sa
+from meshcache.testing import isolated
+
+engine = sa.create_engine("sqlite:///{tmp_path}/shop")
+
+@meshcache.memoize(ignore=["session"], identity="code")
+def price(session=None):
+    return "loaded"
+
+with isolated():
+    price.set("given")
+    print(price(engine))
+"""
+
+    assert "given\n" == subprocess.check_output(
+        [sys.executable, "-c", program], text=True
+    )
+
+
 def test_an_async_session_counts(connect):
     @meshcache.memoize(ignore=["session"])
     async def find_name(session):
@@ -149,8 +185,9 @@ def test_an_async_session_counts(connect):
     assert TENANTS == [asyncio.run(ask(name)) for name in TENANTS]
 
 
-def test_a_scoped_session_counts(connect):
-    current = orm.scoped_session(lambda: orm.Session(connect(tenant.get())))
+@pytest.mark.parametrize("scopefunc", [None, get_ident])
+def test_a_scoped_session_counts(connect, scopefunc):
+    current = orm.scoped_session(lambda: orm.Session(connect(tenant.get())), scopefunc)
 
     @meshcache.memoize(name="scoped")
     def find_name():

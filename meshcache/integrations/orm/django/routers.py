@@ -18,6 +18,7 @@ from typing import Any, Final, final
 
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.utils import ConnectionRouter
 
@@ -29,8 +30,8 @@ from meshcache.runtime.loading.scopes import ScopeReader, Unreadable
 
 MAX_MODELS: Final = 8192
 
-_COPIED: Final = "ENGINE", "NAME", "USER", "PASSWORD", "OPTIONS"
-"""The settings that a replica has in common with its primary."""
+_DATABASE: Final = "ENGINE", "NAME"
+_ROLE: Final = *_DATABASE, "USER", "PASSWORD", "OPTIONS"
 
 _log: Final = Logger("meshcache.integrations")
 _readers: Final[dict[str, ScopeReader]] = {}
@@ -40,8 +41,25 @@ _key_thread: Final = ContextVar("meshcache_routing_thread", default=0)
 """The thread that has last asked the routers for a key."""
 
 
-def _describe(alias: str) -> str:
-    return repr([connections.settings[alias].get(key) for key in _COPIED])
+def _describe(alias: str, keys: tuple[str, ...]) -> str:
+    return repr([connections.settings[alias].get(key) for key in keys])
+
+
+def _find_primary(replica: str, primaries: set[str], replicas: set[str]) -> str | None:
+    """Return the only alias that *replica* can be a copy of.
+
+    It may have a role of its own, unless the roles of replicas tell tenants apart.
+    """
+
+    def select(aliases: set[str], keys: tuple[str, ...]) -> set[str]:
+        own = _describe(replica, keys)
+        return {each for each in aliases if _describe(each, keys) == own}
+
+    has_one_role = select(replicas, _DATABASE) == select(replicas, _ROLE)
+    found = select(primaries, _ROLE)
+    if not found and has_one_role:
+        found = select(primaries, _DATABASE)
+    return found.pop() if len(found) == 1 else None
 
 
 @final
@@ -49,7 +67,7 @@ class _Aliases:
     """Knows which aliases lead to the same rows. Thread-safe.
 
     Attributes:
-        needs_thread: whether the routers have read something from their thread.
+        needs_thread: whether the routers have queried, or read from their thread.
     """
 
     def __init__(self) -> None:
@@ -77,14 +95,11 @@ class _Aliases:
             for alias, found in [*connections.settings.items()]
         }
         self._has_several = len({*originals.values()}) > 1
-        # Tenants can have those settings in common too, which hides the primary.
-        namesakes: dict[str, list[str]] = {}
-        for alias in {*originals.values()} & originals.keys() - self._replicas:
-            namesakes.setdefault(_describe(alias), []).append(alias)
-        for alias in self._replicas & originals.keys():
-            found = namesakes.get(_describe(alias), [])
-            if len(found) == 1:
-                originals[alias] = found[0]
+        primaries = {*originals.values()} & originals.keys() - self._replicas
+        replicas = originals.keys() & self._replicas
+        for alias in replicas:
+            if (primary := _find_primary(alias, primaries, replicas)) is not None:
+                originals[alias] = primary
         self._primaries = originals
         self._equivalents = Equivalents()
 
@@ -93,7 +108,9 @@ class _Aliases:
         self.has_several()
         token = current_load.set(None)  # What the routers read counts by their answer.
         try:
-            return self._equivalents.choose(partial(self._ask_routers, _models[label]))
+            return self._equivalents.choose(
+                label, partial(self._ask_routers, _models[label])
+            )
         finally:
             current_load.reset(token)
 
@@ -106,11 +123,15 @@ aliases: Final = _Aliases()
 
 
 def _read_database(label: str) -> str:
-    if aliases.needs_thread and _get_running_loop() is not None:
-        raise LookupError("the routers need the thread of the ORM")
     if _key_thread.get() != (thread := get_ident()):
         _key_thread.set(thread)
-    return aliases.choose(label)
+    if aliases.needs_thread and _get_running_loop() is not None:
+        raise LookupError("the routers need the thread of the ORM")
+    try:
+        return aliases.choose(label)
+    except SynchronousOnlyOperation:
+        aliases.needs_thread = True
+        raise
 
 
 def add_model(sender: Any, **_: object) -> None:
@@ -159,8 +180,8 @@ def _record_database(model: Any) -> None:
             value = Unreadable("LookupError")
             _log.warn_once(
                 "async memoized functions that query are not cached, because "
-                "DATABASE_ROUTERS read the tenant from their thread; keep it in a "
-                "context variable, or in asgiref's Local"
+                "DATABASE_ROUTERS query, or read from their thread; keep what they "
+                "need in a context variable, or in asgiref's Local"
             )
     record_scope((reader, value))
 

@@ -8,17 +8,18 @@ A session that `ignore=` or `key=` hides still counts by those (`memoized.scopes
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import secrets
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from hashlib import blake2b
 from inspect import getclosurevars
-from itertools import islice
+from itertools import count, filterfalse, islice
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Mapper, Session, scoped_session
@@ -31,7 +32,7 @@ from meshcache.integrations.orm.sqlalchemy.schema import list_mappers
 from meshcache.interrupts import is_interrupt
 from meshcache.memoized.scopes import framework
 from meshcache.runtime.loading.chain import current_load, get_load, record_scope
-from meshcache.runtime.loading.scopes import ScopeReader
+from meshcache.runtime.loading.scopes import ScopeReader, find_namesakes
 
 MAX_ATTRIBUTES: Final = 64
 """Those of a hidden argument in which a session is looked for."""
@@ -43,6 +44,8 @@ MAX_USUAL: Final = 2
 
 _NAME: Final = "_meshcache_database"
 """The attribute of a pool for the name of its database."""
+_READER: Final = "_meshcache_reader"
+"""The same for the scope of a `scoped_session`."""
 _ADDRESS_KEYS: Final = frozenset(
     {"host", "hostaddr", "port", "unix_socket", "service", "dsn", "user"}
     | {"database", "dbname", "db", "odbc_connect", "service_name", "catalog", "schema"}
@@ -57,8 +60,6 @@ _pools: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
 """Those of the engines that are not disposed of, by the same names."""
 _get_samples: Final = LazyIndex(WeakKeyDictionary[type, list[Any]])
 """Returns those for each class of sessions, until another model is defined."""
-_readers: Final[WeakKeyDictionary[Any, ScopeReader]] = WeakKeyDictionary()
-"""By the registry of a `scoped_session`."""
 
 
 # --- engines -------------------------------------------------------------------------
@@ -112,6 +113,8 @@ def _find_connect_arguments(engine: Engine) -> Mapping[str, Any] | None:
 def _name_bind(
     bind: Engine | Connection, options: Mapping[str, Any] | None = None
 ) -> str:
+    if not hasattr(bind.engine, "pool"):  # That of `create_mock_engine`.
+        return ""
     name = _name_pool(bind.engine)
     if not options or "schema_translate_map" not in options:
         options = bind.get_execution_options()
@@ -157,7 +160,7 @@ def _ask_session(
     """Return the name of what its own `get_bind` chooses; empty if that raises."""
     try:
         return _equivalents.choose(
-            lambda: _name_bind(session.get_bind(mapper=mapper), options)
+            str(mapper), lambda: _name_bind(session.get_bind(mapper=mapper), options)
         )
     except Exception as error:
         if is_interrupt(error):
@@ -231,8 +234,19 @@ def _find_namer(kind: Any) -> Callable[[Any], str] | None:
 
 
 def _list_attributes(argument: object) -> list[object]:
-    attributes = object.__getattribute__(argument, "__dict__")  # It may be a proxy.
+    try:
+        attributes = object.__getattribute__(argument, "__dict__")  # It may be a proxy.
+    except AttributeError:  # A compiled type can keep its attributes to itself.
+        return []
     return [*islice(attributes.values(), MAX_ATTRIBUTES)]
+
+
+@cache
+def _note_older_engines() -> None:
+    """Find those that were made before the hooks, and have not been used since."""
+    for each in gc.get_referrers(Engine):
+        if type(each) is Engine:
+            _note_engine(each)
 
 
 class _Binds:
@@ -254,6 +268,8 @@ class _Binds:
 
     def name_only_database(self) -> str:
         """See `Binds`."""
+        if not _pools:
+            _note_older_engines()
         names = [*_pools.copy()]
         return names[0] if len(names) == 1 else ""
 
@@ -282,18 +298,29 @@ def _may_vary(registry: Any, session: Session) -> bool:
     )
 
 
-def _read_registry(reference: ref[Any]) -> str:
-    return _name_registry(reference())
+def _open_attributes(registry: Any) -> dict[str, Any]:
+    """Return attributes that last as long as *registry*, which may have only slots."""
+    if isinstance(registry, ThreadLocalRegistry):
+        return vars(registry)
+    if type(registry.scopefunc) is not _ScopeFunction:
+        registry.scopefunc = _ScopeFunction(registry.scopefunc)
+    return vars(registry.scopefunc)
+
+
+class _ScopeFunction(partial[Any]):
+    """The `scopefunc` of one registry, since several may share a function."""
 
 
 def _record_registry(registry: Any, session: Session) -> None:
-    if (reader := _readers.get(registry)) is None:
+    attributes = _open_attributes(registry)
+    if (reader := attributes.get(_READER)) is None:
         if not _may_vary(registry, session):
             return
         # Readers of one name must agree, so each further registry has another.
-        name = f"database of scoped session {len(_readers) + 1}"
-        read = partial(_read_registry, ref(registry))
-        reader = _readers.setdefault(registry, ScopeReader(name, read))
+        names = (f"database of scoped session {number}" for number in count(1))
+        name = next(filterfalse(find_namesakes, names))
+        reader = ScopeReader(name, partial(_name_registry, registry))
+        reader = attributes.setdefault(_READER, reader)
     reader.usual = (*_known,) if len(_known) <= MAX_USUAL else ()
     record_scope((reader, reader.read_value()))
 
