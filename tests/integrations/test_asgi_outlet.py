@@ -1,6 +1,7 @@
 """The response cache judges a page as it leaves, and leaves other routes alone."""
 
 import asyncio
+import gzip
 import html
 import itertools
 from contextvars import ContextVar
@@ -159,7 +160,7 @@ def test_a_mark_of_a_middleware_counts_unless_the_endpoint_opts_in(
 POLICY = "Content-Security-Policy"
 
 
-def make_app_with_nonces(render, header=POLICY, **options):
+def make_app_with_nonces(render, header=POLICY, headers=None, **options):
     """A middleware sends a new nonce each time, which *render* gets."""
     numbers = itertools.count(1000)
 
@@ -175,7 +176,7 @@ def make_app_with_nonces(render, header=POLICY, **options):
     @app.get("/")
     @cached(60, **options)
     async def page():
-        return Response(render(visitor.get()))
+        return Response(render(visitor.get()), headers=headers)
 
     return app
 
@@ -201,6 +202,37 @@ def test_a_nonce_that_the_page_does_not_contain_costs_no_hit(ask):
 
     assert [False, True, True] == list(map(is_hit, answers))
     assert 3 == len({answer.headers[POLICY] for answer in answers})
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_stored"),
+    [
+        ("application/json", True),
+        ("text/css", True),
+        ("Text/HTML; charset=utf-8", False),
+        ("image/svg+xml", False),
+        ("", False),
+    ],
+)
+def test_a_compressed_page_is_stored_if_its_type_has_no_nonces(ask, kind, is_stored):
+    headers = {"Content-Encoding": "gzip", "Content-Type": kind}
+    app = make_app_with_nonces(lambda _: gzip.compress(b"{}"), headers=headers)
+
+    assert [False, is_stored] == [is_hit(ask(app)) for _ in range(2)]
+
+
+@pytest.mark.parametrize(
+    ("body", "is_stored"),
+    [
+        ("""<meta name="description" content="How 'nonce-abc' works">""", True),
+        (f"""<meta name="{POLICY}" content="How 'nonce-abc' works">""", True),
+        (f"""<META content="script-src &#39;nonce-a" http-equiv = {POLICY}>""", False),
+    ],
+)
+def test_only_a_meta_tag_with_a_policy_has_a_nonce(ask, body, is_stored):
+    app = make_app_with_nonces(lambda _: body)
+
+    assert [False, is_stored] == [is_hit(ask(app)) for _ in range(2)]
 
 
 def test_a_background_refresh_that_begins_to_use_the_nonce_is_not_stored(ask, until):
