@@ -131,3 +131,34 @@ def test_a_named_cache_reaches_only_its_own_tags(solo, cache, name):
     cache.invalidate_tags("tea:7")
 
     assert [1, 1] == [each.get(name) for each in caches]
+
+
+@pytest.mark.parametrize("count", [220, 300])
+def test_a_result_with_many_tags_outlives_a_call_that_it_has_not_read(
+    solo, cache, count
+):
+    @cache.memoize(name="inner", tags=lambda number: [f"a:{number}", f"b:{number}"])
+    def inner(number):
+        return number
+
+    @cache.memoize(name="outer")
+    def outer():
+        return len([inner(number) for number in range(count)])
+
+    outer()
+    inner.invalidate(count)
+    cache.invalidate_tags("unrelated")
+    assert count == outer.peek()
+
+    solo.cache("memoize").invalidate_tags("a:7")
+    assert meshcache.MISSING is outer.peek()
+
+
+def test_a_result_of_many_calls_and_few_tags_outlives_another_tag(solo, cache):
+    inner = cache.memoize(name="inner", tags="tea")(lambda number: number)
+    outer = cache.memoize(name="outer")(lambda: len([*map(inner, range(1100))]))
+
+    outer()
+    solo.cache("memoize").invalidate_tags("unrelated")
+
+    assert 1100 == outer.peek()
