@@ -35,6 +35,8 @@ from meshcache.store.partitions import pack
 from meshcache.store.store import Store
 
 MARKS_FILE: Final = "missed"
+MASTERS_FILE: Final = "root-master"
+"""Has the marks of root's processes; see `masters`."""
 TAGS_MARK: Final = b"tags"
 TABLES_MARK: Final = b"tables"
 
@@ -69,6 +71,17 @@ def _find_slot(mark: bytes) -> int:
 _TABLES_SLOT: Final = _find_slot(TABLES_MARK)
 
 
+def put_marks(fd: int, marks: Iterable[bytes]) -> None:
+    """Write *marks* to an open file of marks."""
+    marks = {*marks}
+    slots = set(map(_find_slot, marks))
+    if _TABLES_SLOT in map(_find_slot, marks - {TABLES_MARK}):
+        slots.add(_find_slot(TAGS_MARK))
+    version = array("Q", [version_at(time_ns() + _MARGIN_NS)])
+    for slot in slots:
+        os.pwrite(fd, version, _SLOT_BYTES * slot)
+
+
 def write_marks(path: Path, marks: Iterable[bytes]) -> None:
     """Mark the store at *path*, which lacks the layout number, if there is one.
 
@@ -76,10 +89,6 @@ def write_marks(path: Path, marks: Iterable[bytes]) -> None:
         OSError: the store exists, and cannot be marked.
     """
     marks = {*marks}
-    slots = set(map(_find_slot, marks))
-    if _TABLES_SLOT in map(_find_slot, marks - {TABLES_MARK}):
-        slots.add(_find_slot(TAGS_MARK))
-    version = array("Q", [version_at(time_ns() + _MARGIN_NS)])
     for layout in (LAYOUT, *RELEASED_LAYOUTS):
         folder = path.with_name(f"{path.name}.{layout}")
         if not is_secure(folder):
@@ -87,28 +96,34 @@ def write_marks(path: Path, marks: Iterable[bytes]) -> None:
         with suppress(FileNotFoundError):  # The store has just been removed.
             fd = os.open(folder / MARKS_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
             try:
-                for slot in slots:
-                    os.pwrite(fd, version, _SLOT_BYTES * slot)
+                put_marks(fd, marks)
             finally:
                 os.close(fd)
 
 
 def apply_marks(store: Store, folder: Path) -> None:
     """Remove the marked entries from a store that no other process uses."""
-    try:
-        data = (folder / MARKS_FILE).read_bytes()
-    except FileNotFoundError:
+    with suppress(FileNotFoundError):
+        _apply_file(store, folder / MARKS_FILE, "a process with MESHCACHE_DISABLE")
+        (folder / MARKS_FILE).unlink()
+    with suppress(FileNotFoundError):
+        _apply_file(store, folder / MASTERS_FILE, "a process that runs as root")
+        os.truncate(folder / MASTERS_FILE, 0)
+
+
+def _apply_file(store: Store, path: Path, writer: str) -> None:
+    if not (data := path.read_bytes()):
         return
     size = 2 * _SLOTS * _SLOT_BYTES
     versions = array("Q", data[:size].ljust(size, b"\0"))
     if removed := _remove_marked(store, versions):
         _log.warning(
-            "Removed %d entries of the store %s, because a process with "
-            "MESHCACHE_DISABLE has written to their caches, tags or tables.",
+            "Removed %d entries of the store %s, because %s has written to their "
+            "caches, tags or tables.",
             removed,
-            folder,
+            path.parent,
+            writer,
         )
-    (folder / MARKS_FILE).unlink()
 
 
 def _remove_marked(store: Store, versions: array[int]) -> int:

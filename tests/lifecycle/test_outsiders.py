@@ -230,6 +230,7 @@ django.setup()
 
 SITE = "import meshcache; meshcache.start().cache('prices').set('tea', 0)"
 JOB = f"import meshcache\n{TRY_ALL}"
+SEEDS = "MESHCACHE_SEEDS=127.0.0.1:1\n"
 
 
 @pytest.mark.parametrize(
@@ -254,14 +255,55 @@ def test_a_job_stays_out_if_only_dotenv_leads_to_its_cluster(run, tmp_path, vari
 
 
 def test_a_job_stays_out_if_only_dotenv_has_seeds(run, tmp_path):
-    (tmp_path / ".env").write_text("MESHCACHE_CLUSTER=shop\nMESHCACHE_SEEDS=h:7946\n")
+    (tmp_path / ".env").write_text(f"MESHCACHE_CLUSTER=shop\n{SEEDS}")
 
     assert "MESHCACHE_SEEDS" in run(JOB).stdout
     assert "1 1\nTrue\n" == run(JOB, MESHCACHE_CLUSTER="other").stdout
 
 
+def test_a_job_without_the_seeds_of_dotenv_gets_advice_that_works(run, tmp_path):
+    (tmp_path / ".env").write_text(SEEDS)
+
+    error = run(JOB, MESHCACHE_CLUSTER="shop").stdout
+
+    assert "set MESHCACHE_SEEDS to an empty value" in error
+    assert "MESHCACHE_CLUSTER" not in error
+    assert "1 1\nTrue\n" == run(JOB, MESHCACHE_SEEDS="").stdout
+
+
+@pytest.mark.parametrize("value", ["  # Only in production.", "#none", "''", '"" # No'])
+def test_an_empty_variable_of_dotenv_sets_nothing(run, tmp_path, value):
+    (tmp_path / ".env").write_text(f"MESHCACHE_SEEDS={value}\nDEBUG=1\n")
+
+    done = run(JOB)
+
+    assert ("1 1\nTrue\n", "") == (done.stdout, done.stderr)
+
+
+RESOLVER = """
+import socket
+
+def resolve(host, *args, real=socket.getaddrinfo, **options):
+    if host in {"web", "tasks"}:
+        raise socket.gaierror(socket.EAI_NONAME, "unknown")
+    return real("127.0.0.1", *args, **options)
+
+socket.getaddrinfo = resolve
+"""
+
+
+@pytest.mark.parametrize(
+    ("seeds", "runs"),
+    [("web:7946", True), ("web, tasks # Compose", True), ("web, known:1", False)],
+)
+def test_seeds_that_only_containers_know_keep_no_job_out(run, tmp_path, seeds, runs):
+    (tmp_path / ".env").write_text(f"MESHCACHE_SEEDS={seeds}\n")
+
+    assert runs == run(RESOLVER + JOB).stdout.startswith("1 1")
+
+
 def test_a_job_joins_a_site_that_has_not_read_dotenv_either(run, tmp_path):
-    (tmp_path / ".env").write_text("MESHCACHE_CLUSTER=shop\nMESHCACHE_SEEDS=h:7946\n")
+    (tmp_path / ".env").write_text(f"MESHCACHE_CLUSTER=shop\n{SEEDS}")
     run(SITE, MESHCACHE_LINGER="600")
 
     assert "0 0\nTrue\n" == run(JOB).stdout
@@ -391,7 +433,21 @@ def test_a_job_stays_out_of_another_users_private_runtime_directory(run, public_
     Path(public_dir).chmod(0o700)
     code = f"{FORKS}\nos.waitpid(fork(65533, delete), 0)"
 
-    assert "user 65534" in run(code, MESHCACHE_RUNTIME_DIR=public_dir).stdout
+    error = run(code, MESHCACHE_RUNTIME_DIR=public_dir).stdout
+
+    assert "user 65534" in error
+    assert "another MESHCACHE_RUNTIME_DIR" in error
+
+
+@pytest.mark.parametrize("mode", [0o1733, 0o711], ids=oct)
+def test_a_job_runs_in_a_runtime_directory_that_it_cannot_list(run, public_dir, mode):
+    if mode == 0o711:
+        Path(public_dir, "meshcache-65533").mkdir(0o700)
+        os.chown(Path(public_dir, "meshcache-65533"), 65533, -1)
+    Path(public_dir).chmod(mode)
+    code = f"{FORKS}\nos.waitpid(fork(65533, delete), 0)"
+
+    assert "False\n" == run(code, MESHCACHE_RUNTIME_DIR=public_dir).stdout
 
 
 def test_a_sign_goes_with_the_last_node_that_serves(tmp_path):
@@ -415,15 +471,93 @@ os.waitpid(fork(int(os.environ["WORKERS"]), serve), 0)
 """
 
 
-def test_a_master_does_not_delete_in_its_own_store_what_its_workers_keep(
-    run, public_dir
+PRELOAD = f"""{FORKS}
+names = meshcache.Cache("names")
+
+def serve():
+    meshcache.start()
+    print(prices.get("tea"), names.get("tea"))
+    prices.set("tea", 1, tags="teas")
+    names.set("tea", "green")
+
+meshcache.start()
+exec(os.environ["AT_IMPORT"])
+os.waitpid(fork(int(os.environ.get("WORKERS", 65534)), serve), 0)
+"""
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        "prices.set('tea', 2)",
+        "prices.delete_many(['tea'])",
+        "import asyncio; asyncio.run(prices.adelete('tea'))",
+        "prices.clear()",
+        "prices.invalidate_tags('teas')",
+    ],
+)
+def test_workers_do_not_serve_what_their_root_master_has_changed(
+    run, public_dir, write
 ):
     variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_LINGER": "600"}
+    run(PRELOAD, AT_IMPORT=write, **variables)
 
-    first, second = (run(MASTER, WORKERS="65534", **variables) for _ in range(2))
+    assert "None green\n" == run(PRELOAD, AT_IMPORT=write, **variables).stdout
+    assert "1 green\n" == run(PRELOAD, AT_IMPORT="prices.get(1)", **variables).stdout
 
-    assert "False\n" == first.stdout
-    assert "where workers have dropped root" in second.stdout
+
+def test_a_master_starts_once_its_workers_stay_root(run, public_dir):
+    variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_LINGER": "600"}
+    variables["AT_IMPORT"] = "prices.set('tea', 2)"
+    run(PRELOAD, **variables)
+
+    assert "2 None\n" == run(PRELOAD, WORKERS="0", **variables).stdout
+
+
+BESIDE = f"""{FORKS}
+import signal, subprocess
+reader, writer = os.pipe()
+gate, opener = os.pipe()
+
+def serve():
+    meshcache.start()
+    os.write(writer, b".")
+    signal.pause()
+
+if sys.argv[1:]:
+    sys.exit(delete())
+if not (is_master := os.environ["IS_MASTER"]):
+    worker = fork(65534, lambda: (os.read(gate, 1), serve()))
+meshcache.start()
+if is_master:
+    delete()
+    worker = fork(65534, serve)
+os.write(opener, b".")
+os.read(reader, 1)
+delete()
+subprocess.run([sys.executable, __file__, "job"])
+os.kill(worker, signal.SIGKILL)
+os.waitpid(worker, 0)
+"""
+
+
+def test_a_write_of_root_raises_while_workers_use_their_store(run, public_dir):
+    variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_LINGER": "600"}
+    run(MASTER, WORKERS="65534", **variables)
+
+    before, master, job = run(BESIDE, IS_MASTER="1", **variables).stdout.splitlines()
+
+    assert "False" == before
+    assert "where workers have dropped root" in master
+    assert "where workers have dropped root" in job
+    assert "another MESHCACHE_CLUSTER" in job
+
+
+def test_a_former_user_of_the_workers_keeps_root_from_no_write(run, public_dir):
+    variables = {"MESHCACHE_RUNTIME_DIR": public_dir, "MESHCACHE_LINGER": "600"}
+    run(MASTER, WORKERS="65534", **variables)
+
+    assert "False\nFalse\n" == run(BESIDE, IS_MASTER="", **variables).stdout
 
 
 def test_a_master_whose_workers_stay_root_ignores_another_users_trial(run, public_dir):
