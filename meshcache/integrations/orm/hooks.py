@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import update_wrapper
-from inspect import signature
+from inspect import ismethod, signature
 from typing import Any, NamedTuple, TypeAlias
 
 Method: TypeAlias = Callable[..., Any]
@@ -29,7 +29,9 @@ def install_hooks(hooks: Iterable[Hook]) -> None:
         require_names(hook.owner, hook.name)
     for hook in listed:  # Several may wrap one method.
         original = getattr(hook.owner, hook.name)
-        setattr(hook.owner, hook.name, update_wrapper(hook.wrap(original), original))
+        wrapper = update_wrapper(hook.wrap(original), original)
+        is_bound = ismethod(original)  # It is a class method.
+        setattr(hook.owner, hook.name, staticmethod(wrapper) if is_bound else wrapper)
 
 
 def require_names(owner: object, *names: str) -> None:

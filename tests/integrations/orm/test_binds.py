@@ -127,6 +127,14 @@ def test_a_session_that_chooses_by_the_model_counts(connect):
             assert name == find_name(session) == find_name.peek(session)
 
 
+def test_an_engine_takes_its_own_keywords():
+    meshcache.memoize(name="any")(lambda: 1)()
+
+    engine = sa.create_engine("sqlite://", echo=False, execution_options={"shop": 1})
+
+    assert {"shop": 1} == engine.get_execution_options()
+
+
 def test_a_session_in_an_ignored_object_counts(connect):
     @meshcache.memoize(ignore=["repository"])
     def find_name(repository):

@@ -21,7 +21,7 @@ from itertools import count, filterfalse, islice
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.orm import Mapper, Session, scoped_session
 from sqlalchemy.util import ScopedRegistry, ThreadLocalRegistry
 
@@ -355,7 +355,8 @@ def _wrap_dispose(dispose: Method) -> Method:
 HOOKS: Final = (
     Hook(ScopedRegistry, "__call__", _wrap_registry),
     Hook(ThreadLocalRegistry, "__call__", _wrap_registry),
-    Hook(Engine, "__init__", call_after(_note_engine)),
+    # Not `Engine.__init__`, from whose code `create_engine` reads its keywords.
+    Hook(Dialect, "engine_created", call_after(_note_engine)),
     Hook(Mapper, "__init__", call_after(_get_samples.reset)),
     Hook(Engine, "dispose", _wrap_dispose),
 )
