@@ -18,6 +18,7 @@ from meshcache.runtime.metrics.calls import (
     collect_slow_calls,
     describe_delays,
     describe_omissions,
+    select_slow_calls,
 )
 from meshcache.runtime.metrics.counters import TIERS
 from meshcache.runtime.metrics.dependencies import (
@@ -189,7 +190,8 @@ class MetricHistory:
         self._dependencies = {host: rows[host] for host in host_ids & rows.keys()}
         slow = collect_slow_calls(reports.values())
         self._delays = describe_delays(slow, host_ids)
-        self._slow = [c | {"at": now - c["age"]} for c in slow[:MAX_SLOW_CALLS]]
+        shown = select_slow_calls(slow, MAX_SLOW_CALLS)
+        self._slow = [call | {"at": now - call["age"]} for call in shown]
         self._omissions = describe_omissions(reports.values(), len(self._slow))
         self._warnings = _list_warnings(reports)
         self._polled_at = now

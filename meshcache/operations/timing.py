@@ -108,6 +108,7 @@ class CallTimer:
     __slots__ = (
         "_blamed",
         "_last",
+        "_longest",
         "_operation",
         "_runtime",
         "_seconds",
@@ -117,7 +118,7 @@ class CallTimer:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._seconds = 0.0
+        self._seconds = self._longest = 0.0
         self._operation = ""
         self._waits: dict[Wait, float] = {}
         self._last: Wait | None = None
@@ -174,7 +175,8 @@ class CallTimer:
         is_for_owner = cause in {"owner", "handover"} and not host_id
         if is_for_owner and not self._runtime.upstreams.has_cluster:
             wait = "joining", self._runtime.me.host_id  # No key has an owner yet.
-        self._blamed = self._blamed or self.subject
+        if self.subject is not None and seconds >= self._longest:
+            self._blamed, self._longest = self.subject, seconds
         if not self._operation and self.subject is not None:
             self._operation = self.subject.operation
         elif not self._operation:  # Only writers wait for a store's lock.

@@ -214,3 +214,15 @@ def test_backups_are_complete_only_while_every_host_says_so(table):
     assert "25.0% of the partitions lack a complete backup" == poll(0, 4096)["text"]
     polls = poll(0, 0), poll(0), poll(0)
     assert [0, 0, 0.5] == [each["share"] for each in polls]
+
+
+def test_a_burst_of_slow_calls_hides_no_other_cause(table):
+    burst = [{"age": n, "waited_for": "owner", "host_id": "bb"} for n in range(48)]
+    earlier = {"age": 60, "waited_for": "load", "host_id": "bb"}
+    slow = [call | {"seconds": 0.6, "host": "vm"} for call in (earlier, *burst)]
+    reports = {node_id: each | {"slow": slow} for node_id, each in told(ANN).items()}
+    history = MetricHistory()
+
+    history.add(100.0, [ANN], table, reports)
+
+    assert [*range(29), 60] == [call["age"] for call in all_of(history)["slow"]]

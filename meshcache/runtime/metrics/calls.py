@@ -152,6 +152,16 @@ def collect_slow_calls(reports: Iterable[Mapping[str, Any]]) -> list[dict[str, A
     return sorted(calls, key=lambda call: call["age"])
 
 
+def select_slow_calls(calls: list[dict[str, Any]], limit: int) -> list[dict[str, Any]]:
+    """Return at most *limit* of them, in their order, with the newest of each cause."""
+    counts = Counter[tuple[str, str | None]]()
+    ranked = []
+    for place, call in enumerate(calls):
+        counts[cause := (call["waited_for"], call["host_id"])] += 1
+        ranked.append((counts[cause], place))
+    return [calls[place] for place in sorted(p for _, p in sorted(ranked)[:limit])]
+
+
 def describe_omissions(reports: Iterable[Mapping[str, Any]], shown: int) -> str:
     """Return a sentence if members have had more slow calls than are *shown*."""
     total = sum(sum(each["stats"].get("slow", {}).values()) for each in reports)
