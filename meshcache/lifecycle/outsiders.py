@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import re
-import socket
+from _socket import getaddrinfo  # Not patched by gevent.
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -207,6 +207,6 @@ def _are_unknown_services(seeds: str) -> bool:
         if not (service := _SERVICE.fullmatch(seed)):
             return False
         with suppress(OSError, UnicodeError):
-            socket.getaddrinfo(service[1], None)
+            getaddrinfo(service[1].encode(), None)
             return False
     return True

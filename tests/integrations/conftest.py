@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -28,3 +29,10 @@ def redis_port(free_port, until) -> Iterator[int]:
             yield port
         finally:
             server.kill()
+
+
+@pytest.fixture(autouse=True)
+def _forget_engines() -> None:
+    """Let `peek` find a test's only database, although earlier engines still exist."""
+    if binds := sys.modules.get("meshcache.integrations.orm.sqlalchemy.binds"):
+        binds._pools.clear()

@@ -282,13 +282,14 @@ def test_an_empty_variable_of_dotenv_sets_nothing(run, tmp_path, value):
 
 RESOLVER = """
 import socket
+from meshcache.lifecycle import outsiders
 
 def resolve(host, *args, real=socket.getaddrinfo, **options):
-    if host in {"web", "tasks"}:
+    if host in {b"web", b"tasks"}:
         raise socket.gaierror(socket.EAI_NONAME, "unknown")
     return real("127.0.0.1", *args, **options)
 
-socket.getaddrinfo = resolve
+outsiders.getaddrinfo = resolve
 """
 
 
