@@ -55,7 +55,7 @@ def list_attributes():
     for number in signal.Signals:
         found[f"signal.{number.name}"] = signal.getsignal(number)
     return found | {
-        "sys.meta_path": [*sys.meta_path],
+        "sys.meta_path": [*sys.meta_path, *map(type, sys.meta_path)],
         "sys.path_hooks": [*sys.path_hooks],
     }
 
