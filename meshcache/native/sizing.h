@@ -4,7 +4,7 @@
 
 #include "scans.h"
 
-enum { CROWDED = 22, SPARSE = 8, RESERVED_WEIGHT = 3 };
+enum { CROWDED = 22, CROWDED_WITH_MEMORY = 10, SPARSE = 8, RESERVED_WEIGHT = 3 };
 enum { SPLITS = 8, MERGES_MIN = 16, MERGES_MAX = 128, BYTES_PER_MERGE = 128 };
 
 static inline uint64_t
@@ -79,7 +79,9 @@ plan_growth(const entries *self)
     if (used == self->sets)
         return 0;
     uint64_t target = round_up_sets(self, used + 1);
-    return measure_load(self) > CROWDED * (target / 2) / 4 ? target : 0;
+    int has_memory = index_end(target) <= self->words[WORD_INDEX_END];
+    uint64_t limit = has_memory ? CROWDED_WITH_MEMORY : CROWDED;
+    return measure_load(self) > limit * (target / 2) / 4 ? target : 0;
 }
 
 /* Add a few sets, up to TARGET. The ring must have vacated their memory. */
@@ -135,10 +137,13 @@ merge_last_set(entries *self, uint64_t set, double now)
     return 1;
 }
 
-/* Give a few sets to the ring if the index is sparse, for a write of SIZE bytes. */
+/* Give the ring unused memory, and a few sparse sets, for a write of SIZE bytes. */
 static void
 merge_sets(entries *self, uint64_t size, double now)
 {
+    uint64_t needed = index_end(round_up_sets(self, count_sets(self)));
+    if (needed < self->words[WORD_INDEX_END])
+        store(self->words + WORD_INDEX_END, needed);
     for (uint64_t left = smaller(MERGES_MIN + size / BYTES_PER_MERGE, MERGES_MAX); left; left--) {
         uint64_t used = count_sets(self);
         if (used == self->least_sets ||

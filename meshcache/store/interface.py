@@ -72,15 +72,18 @@ class Lock(Protocol):
 
 
 def format_segment(
-    memory: mmap, layout: Layout, *, reserved: bool, lock: int = 0
+    memory: mmap, layout: Layout, *, reserved: bool, lock: int = 0, grows: bool = False
 ) -> None:
     """Make zeroed *memory* an empty segment.
 
     *reserved* says whether memory already backs all of the rings; otherwise it is
-    reserved step by step. *lock* is the byte that is locked for it.
+    reserved step by step. *lock* is the byte that is locked for it. An index that
+    *grows* begins with the fewest sets. That of a resize must not, since copying
+    entries into it splits no set.
     """
     words = memoryview(memory)[:PAGE].cast("Q")
-    words[Words.SETS] = words[Words.USED_SETS] = layout.sets
+    words[Words.SETS] = layout.sets
+    words[Words.USED_SETS] = layout.sets >> layout.levels if grows else layout.sets
     words[Words.LEVELS] = layout.levels
     words[Words.LEASE_ROWS] = layout.lease_rows
     words[Words.INDEX_END] = index_end(layout.sets)

@@ -1,9 +1,10 @@
 """Fit the number of sets in a segment's index to the number of entries.
 
-The index lies at the start of the small ring, and begins at its full size. If entries
-are large, most of it stays empty. So while a segment evicts, it merges sparse sets into
-their parents, and the ring takes over their memory. When the sets fill up again, the
-ring vacates that memory (eviction.py) and they are split. One write does a few sets.
+The index lies at the start of the small ring. It begins with the memory for all of its
+sets, but uses only a few, because a scan reads every set in use. Sets are split as they
+fill up. If entries are large, most of that memory is never needed. So a segment that
+evicts gives it to the ring, and merges sparse sets into their parents. When the sets
+fill up again, the ring vacates the memory (eviction.py). One write does a few sets.
 
 An entry is copied to its new set before the change is published, and removed from the
 old one afterwards, so readers find it throughout. The next writer cleans up after one
@@ -28,6 +29,10 @@ from meshcache.store.scans import scrub_slot, sweep_slot
 _CROWDED: Final = 22
 _SPARSE: Final = 8
 """Entries in four sets, above which the index doubles and below which it halves."""
+
+_CROWDED_WITH_MEMORY: Final = 10
+"""The limit while doubling takes no memory from entries. It is low, because a set that
+overflows evicts an entry, although the store may be almost empty."""
 
 _RESERVED_WEIGHT: Final = 3
 """An entry with a reservation counts so many times, because a set that is full of such
@@ -54,7 +59,9 @@ def plan_growth(entries: Entries) -> int:
     if used == index.most:
         return 0
     target = index.round_up(used + 1)
-    return target if 4 * _measure_load(entries) > _CROWDED * (target // 2) else 0
+    has_memory = index_end(target) <= entries.words[Words.INDEX_END]
+    limit = _CROWDED_WITH_MEMORY if has_memory else _CROWDED
+    return target if 4 * _measure_load(entries) > limit * (target // 2) else 0
 
 
 def split_sets(entries: Entries, target: int) -> None:
@@ -73,8 +80,10 @@ def split_sets(entries: Entries, target: int) -> None:
 
 
 def merge_sets(entries: Entries, size: int, now: float) -> None:
-    """Give a few sets to the ring if the index is sparse, for a write of *size*."""
+    """Give the ring unused memory, and a few sparse sets, for a write of *size*."""
     index, words = entries.index, entries.words
+    needed = index_end(index.round_up(index.count_sets()))
+    words[Words.INDEX_END] = min(words[Words.INDEX_END], needed)
     for _ in range(min(_MERGES_MIN + size // _BYTES_PER_MERGE, _MERGES_MAX)):
         used = index.count_sets()
         is_sparse = 4 * _measure_load(entries) < _SPARSE * index.round_up(used)

@@ -72,7 +72,12 @@ class Bench:
     """One segment that holds every partition."""
 
     def __init__(
-        self, kind: str, max_bytes: int = MAX_BYTES, *, reserved: bool = True
+        self,
+        kind: str,
+        max_bytes: int = MAX_BYTES,
+        *,
+        reserved: bool = True,
+        grows: bool = False,
     ) -> None:
         self.layout = Layout.for_bytes(max_bytes)
         self.shared_memory = mmap.mmap(-1, shared_bytes(max_bytes))
@@ -82,7 +87,7 @@ class Bench:
         for partition in range(PARTITIONS):
             self.shared.floors[partition] = 0
         self.memory = mmap.mmap(-1, self.layout.total)
-        format_segment(self.memory, self.layout, reserved=reserved)
+        format_segment(self.memory, self.layout, reserved=reserved, grows=grows)
         self.segment_words = memoryview(self.memory)[:PAGE].cast("Q")
         self.tables = CoherenceTables(mmap.mmap(-1, COPIES_AT), SEGMENTS)
         self.readers = Readers(self.tables, self.shared.host)

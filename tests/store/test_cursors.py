@@ -33,8 +33,13 @@ LASTING = set(it.islice(name_keys(b"meshcache.locks"), 80))
 
 
 class Host:
-    def __init__(self):
+    """A store whose index has its full size, as after a resize, unless it *grows*."""
+
+    def __init__(self, *, grows=False):
         self.store = opened(open_private_store(8_000_000)).store
+        if not grows:
+            header = self.store.headers[0]
+            header[Words.USED_SETS] = header[Words.SETS]
         self.now, self.others = 100.0, name_keys(b"other")
         for number, key in enumerate(sorted(LASTING)):
             self.write(key, b"value")
@@ -141,6 +146,18 @@ def test_a_scan_of_a_growing_index_misses_nothing(host, scan):
 
     assert host.sets > 2 * sets
     assert found >= LASTING
+
+
+@pytest.mark.usefixtures("host")  # For each kind of segment, and short pages.
+def test_a_scan_of_a_new_store_that_fills_up_misses_nothing(scan):
+    host = Host(grows=True)
+    pages, sets = scan(host), host.sets
+    found = read_half(pages)
+
+    host.write_others(300, 0)
+
+    assert host.sets >= 4 * sets
+    assert set(it.chain(found, *pages)) >= LASTING
 
 
 @pytest.mark.slow

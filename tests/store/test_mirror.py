@@ -15,7 +15,7 @@ from meshcache.store.layout import Layout, Words
 from meshcache.store.mirror import Round
 from meshcache.store.segment import Code, Segment, format_segment
 from tests.native.test_segment import Twins
-from tests.store.conftest import Bench
+from tests.store.conftest import KINDS, Bench
 from tests.store.test_eviction import count_stored, fill
 from tests.store.test_shares import reserve
 
@@ -51,6 +51,17 @@ class Copy:
 
 def read_all(bench, keys, now):
     return [bench.segment.get_left(key, key_hash(key), now) for key in keys]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_copy_has_the_entries_that_a_growing_index_moves_between_rounds(kind):
+    source = Bench(kind, 8_000_000, grows=True)
+    copy, written = Copy(source, kind, 16_000_000), []
+    for number, is_last in enumerate([False, False, True]):
+        written += fill(source, b"c%d" % number, 100 << number, b"value")
+        assert 0 == copy.run_round(source.now, is_last=is_last)
+
+    assert len(written) == count_stored(copy.bench, written)
 
 
 @pytest.mark.skipif(not native.built, reason="nothing was compiled")

@@ -13,7 +13,7 @@ from meshcache import native
 from meshcache.clock import version_at
 from meshcache.codec.envelope import Envelope
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
-from meshcache.host.stores import open_store
+from meshcache.host.stores import open_private_store, open_store
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.index import Index
@@ -49,8 +49,34 @@ def shrink(bench):
         merge_sets(entries, 10**6, bench.now)
 
 
-def test_large_entries_get_the_memory_of_the_index(make):
-    bench = make(SIZE)
+@pytest.mark.parametrize("kind", ["shared", "private"])
+def test_a_new_store_uses_few_sets(kind, tmp_path):
+    if kind == "shared":
+        place = open_store(tmp_path / "user" / "cluster", 64_000_000)
+    else:
+        place = open_private_store(64_000_000)
+    try:
+        for words in place.store.headers:
+            assert words[Words.SETS] == 32 * words[Words.USED_SETS]
+    finally:
+        place.leave()
+
+
+@slow_in_python
+def test_a_new_index_grows_with_its_entries_and_evicts_none(make):
+    bench, written = make(SIZE, grows=True), []
+    for number in range(7):
+        written += fill(bench, b"c%d" % number, 500, b"")
+
+        assert len(written) / 3 < count_sets(bench) < len(written)
+
+    assert len(written) == count_stored(bench, written)
+    assert sorted(written) == list_indexed_keys(bench)
+
+
+@pytest.mark.parametrize("grows", [False, True])
+def test_large_entries_get_the_memory_of_the_index(make, grows):
+    bench = make(SIZE, grows=grows)
     written = fill(bench, b"large", 600, LARGE)
 
     assert count_sets(bench) <= bench.layout.sets // 16
@@ -135,9 +161,11 @@ def test_a_write_moves_a_bounded_number_of_sets_and_entries(make):
 @pytest.mark.slow
 @pytest.mark.release_unless(make=["compiled"], seed=[0])
 def test_changing_sizes_agree_with_a_dictionary_and_in_both_implementations(make, seed):
-    rng, bench, twin = random.Random(seed), make(SIZE), Bench("pure", SIZE)
-    model, sizes = {}, set()
+    bench = make(SIZE, grows=True)
+    twin = Bench("pure", SIZE, grows=True)
+    rng, model, sizes = random.Random(seed), {}, set()
     for size, count in [
+        (10, 400),
         (9000, 500),
         (10, 4000),
         (3000, 1500),
@@ -282,6 +310,40 @@ def test_a_kill_at_any_line_of_a_move_loses_and_duplicates_nothing(kind, change)
         assert len(stored) == count_stored(bench, stored), step
         bench.segment.survey(bench.now)
         assert stored == list_indexed_keys(bench), step
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("value", "word"),
+    [(b"", Words.USED_SETS), (bytes(100_000), Words.INDEX_END)],
+    ids=["first split", "first eviction"],
+)
+def test_a_kill_in_the_first_change_of_a_new_index_keeps_the_segment(kind, value, word):
+    bench = Bench("pure", SIZE, grows=True)
+    locks = fill(bench, b"meshcache.locks", 30)
+    before = header(bench)[word]
+    for key in keys(b"c", 1000):
+        saved = bench.memory[:]
+        with killed_at(0) as lines:
+            bench.put(key, value)
+        if before != header(bench)[word]:
+            break
+
+    for step in range(1, lines[0] + 1, lines[0] // 300 + 1):
+        bench.memory[:] = saved
+        bench.segment = bench.enter("pure")
+        with suppress(Killed), killed_at(step):
+            bench.put(key, value)
+        bench.segment = bench.enter(kind)
+        after = fill(bench, b"after", 3, value)
+
+        indexed = list_indexed_keys(bench)
+        assert len(indexed) == len(set(indexed)), step
+        assert 31 == count_stored(bench, [*locks, after[-1]]), step
+        assert before != header(bench)[word], step
+        assert 0 == counter(bench, Counted.RESETS), step
 
 
 @pytest.mark.slow
