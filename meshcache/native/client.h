@@ -22,7 +22,8 @@ enum { SHARED_OPENED = 4, MAX_CLIENT_KEY = 1024 };
     X(read_result) X(write_result) X(executed_write) X(holders) X(stale_copies)        \
     X(store) X(notify_watchers)
 #define CLIENT_BUFFERS(X)                                                              \
-    X(shared) X(floors) X(tag_slots) X(tables) X(copies) X(copies_header) X(outbox)
+    X(shared) X(floors) X(tag_slots) X(tables) X(copies) X(copies_header) X(outbox)  \
+    X(cleared_slots)
 
 #define CLIENT_OBJECT_FIELD(name) PyObject *name;
 #define CLIENT_BUFFER_FIELD(name) Py_buffer name;
@@ -164,7 +165,7 @@ static int
 client_append(const client *self, const copy_record *record)
 {
     const copy_ring *ring = &self->ring;
-    uint64_t size = (COPY_HEAD + record->size + record->length + 7) & ~7ULL;
+    uint64_t size = (COPY_HEAD + record->size + record->length + COPY_SEAL + 7) & ~7ULL;
     uint64_t at = copy_ring_allocate(ring, size);
     if (!at) {
         PyObject *place = PyObject_CallFunction(self->allocate, "k", (unsigned long)size);
@@ -187,23 +188,26 @@ client_put_copy(const client *self, PyObject *key, const client_value *of)
     size_t length = (size_t)PyBytes_GET_SIZE(of->value), size = (size_t)PyBytes_GET_SIZE(key);
     if (!client_add_tags(self, of, &fields.stamp))
         return 0;
-    int are_tags_quiet = client_word(self, SHARED_TAG_MOVES) == of->moves && !(of->moves & 1);
-    if ((fields.stamp != of->stamp && !are_tags_quiet) ||
-        client_stamp(self, of->hashed) != of->stamp ||
-        length * COPY_LARGEST_SHARE >= self->ring.end - self->ring.start)
+    if (length * COPY_LARGEST_SHARE >= self->ring.end - self->ring.start)
         return 1;
     char body[sizeof fields + MAX_CLIENT_KEY];
     fields.length = (uint32_t)length;
     memcpy(body, &fields, sizeof fields);
     memcpy(body + sizeof fields, PyBytes_AS_STRING(key), size);
     copy_record record = {of->hashed, body, PyBytes_AS_STRING(of->value), sizeof fields + size,
-                          length};
-    return client_append(self, &record);
+                          length, 0, 0};
+    record.checksum = copy_checksum(&record);
+    uint64_t seal = copy_make_seal(&record, of->stamp, fields.stamp, self->cleared_slots.buf);
+    if (client_word(self, SHARED_TAG_MOVES) == of->moves && !(of->moves & 1))
+        record.seal = seal;
+    else if (fields.stamp != of->stamp)
+        return 1;
+    return client_stamp(self, of->hashed) != of->stamp || client_append(self, &record);
 }
 
 /* Whether the lease and the stamp of a whole record hold; -1 on an error. Sets `until`. */
 static int
-client_check_copy(const client *self, client_value *of, double now)
+client_check_copy(const client *self, const copy_record *record, client_value *of, double now)
 {
     uint64_t total = 0;
     if (of->body.row > (HOST_ROWS - 1) * HOST_WORDS)
@@ -214,7 +218,9 @@ client_check_copy(const client *self, client_value *of, double now)
         return 0;
     if (!client_add_tags(self, of, &total))
         return -1;
-    if (total != of->body.stamp)
+    if (total != of->body.stamp &&
+        ((uint32_t)of->stamp != make_clear_number(self->shared.buf) ||
+         record->seal != copy_make_seal(record, of->stamp, total, self->cleared_slots.buf)))
         return 0;
     if (of->until - RENEW_AHEAD_SECONDS <= now)
         return lease_is_renewing(row);
@@ -241,15 +247,18 @@ client_read_record(const client *self, uint64_t at, PyObject *key, double now, c
     to->stamp = client_stamp(self, to->hashed);
     to->moves = client_word(self, SHARED_TAG_MOVES);
     int is_plain = !to->body.length || (uint8_t)ring->memory[value_at] != ENVELOPE;
-    if (is_plain && to->body.stamp != to->stamp)
+    if (is_plain && (to->body.stamp ^ to->stamp) >> 32)
         return 0;
     to->value = PyBytes_FromStringAndSize(ring->memory + value_at, to->body.length);
     if (!to->value)
         return -1;
     copy_record record = {to->hashed, body, PyBytes_AS_STRING(to->value),
-                          sizeof(copy_body) + size, to->body.length};
-    int is_whole = load(copy_ring_word(ring, at) + 1) == copy_checksum(&record);
-    int found = is_whole ? client_check_copy(self, to, now) : 0;
+                          sizeof(copy_body) + size, to->body.length, 0, 0};
+    record.checksum = copy_checksum(&record);
+    if (record.length + COPY_SEAL <= room - value_at)
+        memcpy(&record.seal, ring->memory + value_at + record.length, COPY_SEAL);
+    int is_whole = load(copy_ring_word(ring, at) + 1) == record.checksum;
+    int found = is_whole ? client_check_copy(self, &record, to, now) : 0;
     if (found > 0 && copy_ring_is_old(ring, at, room) && !client_append(self, &record))
         found = -1;
     if (found <= 0)
@@ -337,6 +346,7 @@ client_is_valid(const client *self, uint64_t copies_start)
            record_class_is_valid(self->executed_write) && is_tuple_class(self->holders) &&
            is_tuple_class(self->stale_copies) && self->shared.len >= PAGE &&
            self->floors.len >= 8L * PARTITIONS && self->tag_slots.len >= 8 &&
+           self->cleared_slots.len == 8L * MARKS &&
            self->tables.len >= COHERENCE_BYTES && self->outbox.len >= 8 &&
            self->copies_header.len > 8L * COPIES_WRAPPED && copies_start && !(copies_start % 8) &&
            copies_start <= (uint64_t)self->copies.len;

@@ -233,6 +233,29 @@ stamps_draw(coherence *self, uint32_t record)
     return (uint64_t)__atomic_add_fetch(&self->stamp_number, 1, __ATOMIC_RELAXED) << 32 | record;
 }
 
+/* The lower half that the latest clear has given to all stamps; see seals.py. */
+static inline uint32_t
+make_clear_number(const uint64_t *shared)
+{
+    uint64_t newest = load(shared + SHARED_CLEARED);
+    return (uint32_t)xxh3((const uint8_t *)&newest, sizeof newest);
+}
+
+/* Give every stamp a clear NUMBER. Each store is of that half alone, so it cannot undo
+ * the change that a write makes to the other half at the same time. */
+static void
+stamps_note_clear(coherence *self, uint32_t number)
+{
+    volatile uint32_t *lower = (uint32_t *)self->stamps + (__BYTE_ORDER__ == __ORDER_BIG_ENDIAN__);
+    for (size_t at = 0; at < 2 * BUCKETS; at += 8) {
+        lower[at] = number;
+        lower[at + 2] = number;
+        lower[at + 4] = number;
+        lower[at + 6] = number;
+    }
+    __atomic_thread_fence(__ATOMIC_SEQ_CST);
+}
+
 /* Invalidate buckets, each given with the id of its record. */
 static void
 stamps_apply(coherence *self, const char *records, size_t size)

@@ -132,14 +132,15 @@ scores_record_read(uint32_t *slots, uint64_t hashed, uint64_t version)
 
 enum { COPY_WAYS = 4, COPY_SLOT_SHARE = 128, COPY_LARGEST_SHARE = 4, COPY_OLD_SHARE = 4 };
 
-/* A record is the key's hash, a checksum of the rest, this body, the key and the value. */
+/* A record is the key's hash, a checksum of the rest, this body, the key, the value and
+ * the seal. */
 typedef struct {
     uint64_t stamp, token, version;
     double expires;
     uint32_t row, length;
 } copy_body;
 
-enum { COPY_HEAD = 16, COPY_FIXED = COPY_HEAD + sizeof(copy_body) };
+enum { COPY_HEAD = 16, COPY_FIXED = COPY_HEAD + sizeof(copy_body), COPY_SEAL = 8 };
 
 typedef struct {
     char *memory;
@@ -235,6 +236,7 @@ typedef struct {
     uint64_t hashed;
     const char *body, *value;
     size_t size, length;
+    uint64_t checksum, seal;
 } copy_record;
 
 static uint64_t
@@ -244,16 +246,40 @@ copy_checksum(const copy_record *of)
                        xxh3((const uint8_t *)of->body, of->size));
 }
 
+/* Return the seal of a record with a checksum, as `make_seal` in seals.py. CLEARED are
+ * the slots of the sketch of clears. */
+static uint64_t
+copy_make_seal(const copy_record *of, uint64_t stamp, uint64_t total, const uint64_t *cleared)
+{
+    const uint8_t *key = (const uint8_t *)of->body + sizeof(copy_body);
+    size_t length = of->size - sizeof(copy_body), skipped = variant_of(key, length);
+    key += skipped;
+    length -= skipped;
+    const uint8_t *end = memchr(key, 0, length);
+    size_t cache = end ? (size_t)(end - key) : length;
+    const uint8_t *bar = memchr(key, '|', cache);
+    size_t parent = bar ? (size_t)(bar - key) : cache, start = cache + 1;
+    size_t sizes[] = {cache, parent, start, start + 8, start + 16, start + 32};
+    uint64_t words[2 + sizeof sizes / sizeof *sizes] = {stamp >> 32, total - stamp};
+    for (size_t each = 0; each < sizeof sizes / sizeof *sizes; each++) {
+        uint64_t name = xxh3(key, smaller(sizes[each], length));
+        uint64_t first = load(cleared + name % MARKS);
+        words[2 + each] = smaller(first, load(cleared + (name >> 32) % MARKS));
+    }
+    return xxh3_seeded((const uint8_t *)words, sizeof words, of->checksum);
+}
+
 /* Write a record AT an offset that was allocated for it. */
 static void
 copy_ring_write(const copy_ring *self, uint64_t at, const copy_record *record)
 {
     uint64_t slot = copy_ring_choose_slot(self, record->hashed, at);
-    uint64_t checksum = copy_checksum(record);
-    memcpy(self->memory + at + COPY_HEAD + record->size, record->value, record->length);
+    char *value = self->memory + at + COPY_HEAD + record->size;
+    memcpy(value, record->value, record->length);
+    memcpy(value + record->length, &record->seal, COPY_SEAL);
     memcpy(self->memory + at + COPY_HEAD, record->body, record->size);
     store(copy_ring_word(self, at), record->hashed);
-    store(copy_ring_word(self, at) + 1, checksum);
+    store(copy_ring_word(self, at) + 1, record->checksum);
     __atomic_store_n(self->index + slot, (uint32_t)(at / 8), __ATOMIC_RELEASE);
 }
 

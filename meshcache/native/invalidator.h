@@ -220,12 +220,13 @@ fill_words(uint64_t *words, size_t count, uint64_t value)
     __atomic_thread_fence(__ATOMIC_SEQ_CST);
 }
 
-/* Clear a cache, and end all near entries and copies; see store/history.py. */
+/* Clear a cache, and end its copies and all near entries, as `Store.mark_cleared`. */
 static void
 marks_clear(segment *any, const invalidation *of, uint64_t version)
 {
     entries *self = &any->entries;
     uint64_t *shared = self->shared, name = xxh3(of->body, of->size);
+    int is_newest = version >= shared[SHARED_CLEARED];
     if (shared[SHARED_CLEAR_MOVES] != shared[SHARED_OWN_MOVES]) {
         uint64_t bound = shared[SHARED_FOREIGN_BOUND] + 1;
         store(shared + SHARED_EXACT_UNTIL, IN_DOUBT);
@@ -246,7 +247,11 @@ marks_clear(segment *any, const invalidation *of, uint64_t version)
     fill_words(self->generations, PARTITIONS, version | CLEARING_GENERATION);
     fill_words(self->written + PARTITIONS, PARTITIONS / 2, reset << 32 | reset);
     fill_words(self->generations, PARTITIONS, version | CLEARED_GENERATION);
-    if (coherence_rows(&any->coherence))
+    if (!coherence_rows(&any->coherence))
+        return;
+    if (is_newest)
+        stamps_note_clear(&any->coherence, make_clear_number(shared));
+    else
         fill_words(any->coherence.stamps, BUCKETS, stamps_draw(&any->coherence, 0));
 }
 

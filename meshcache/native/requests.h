@@ -344,8 +344,6 @@ reply_check_log(reply *to, const segment *in)
                      load(words + WORD_PUSH_AT);
 }
 
-enum { MAX_POSTED_BYTES = 1 << 15 };
-
 /* Store what a lease has brought, and say so; 0 if that is for Python. */
 static int
 reply_stored(reply *to, const shelf *from, request *of, const lease *by)
@@ -360,8 +358,7 @@ reply_stored(reply *to, const shelf *from, request *of, const lease *by)
     uint64_t version = item ? quiet_store(in, of, by) : 0;
     if (!version)
         return 0;
-    int is_posted = of->length + of->valued <= MAX_POSTED_BYTES &&
-                    backups_is_calm(&in->coherence, of->now);
+    int is_posted = backups_is_calm(&in->coherence, of->now);
     size_t size = is_posted ? 8 * backups_list_awaited(&in->coherence, of->hashed, stores) : 0;
     reply_item(item, STATUS_HIT, size, is_posted ? version : 0, 0, INFINITY);
     memcpy(item + ANSWER_ITEM, stores, size);

@@ -59,6 +59,11 @@ class Sketch:
         """A number that changes with each invalidation, and is odd during one."""
         return self._words[_MOVES]
 
+    @property
+    def newest(self) -> int:
+        """The greatest bound."""
+        return self._words[NEWEST]
+
     def covers(self, version: int, tags: Iterable[int]) -> bool:
         """Return whether one of *tags* may have been invalidated since *version*."""
         return version < self._words[NEWEST] and any(
@@ -86,8 +91,12 @@ class Sketch:
 
     def find_mark(self, tag: int) -> int:
         """Return the version up to which *tag* is invalidated; 0 if there is none."""
+        return max(self.read_bound(tag) - 1, 0)
+
+    def read_bound(self, tag: int) -> int:
+        """Return the lowest version that the sketch considers live for *tag*."""
         slots, mask = self.slots, self._mask
-        return max(min(slots[tag & mask], slots[tag >> 32 & mask]) - 1, 0)
+        return min(slots[tag & mask], slots[tag >> 32 & mask])
 
     def quiet_since(self, seen: int) -> bool:
         """Return whether no invalidation has run since `moves` was *seen*."""

@@ -130,7 +130,7 @@ def test_random_records_leave_the_same_bytes_as_in_python(stack, seed):
     assert ours.outbox.broadcasts.tail > 0
 
 
-def test_a_clear_ends_all_near_entries_and_copies(host):
+def test_a_clear_changes_all_generations_and_stamps(host):
     store, history = host.store, host.store.shared.history
     store.track_hosts([1, 2], NOW)
     tables = history.generations, history.resets, store.coherence.stamps
@@ -142,6 +142,27 @@ def test_a_clear_ends_all_near_entries_and_copies(host):
             (word,) = set(table)
             assert word not in earlier
             earlier.add(word)
+
+
+def test_a_clear_leaves_the_same_stamps_as_in_python(stack):
+    ours, reference = both = Host(stack), Host(stack)
+    for each in both:
+        each.store.track_hosts([1, 2], NOW)
+        stamps = each.store.coherence.stamps
+        stamps[:] = array("Q", range(0, len(stamps) << 33, 1 << 33))
+
+    assert ours.apply(CLEAR)
+    _try_now(reference.store.clear(CLEAR.name, WALL_NS))
+
+    assert reference.store.coherence.stamps == ours.store.coherence.stamps
+
+
+def test_a_mark_opens_no_closure(host):
+    host.apply(CLEAR)
+
+    _try_now(host.invalidator.mark(CLEAR, 0, WALL_NS))
+
+    assert host.store.shared.closures.covers(KEY, b"value", NOW)
 
 
 def test_records_without_an_id_get_different_ones(host):

@@ -7,9 +7,13 @@ import pytest
 from meshcache.codec.envelope import Envelope
 from meshcache.hashing import key_hash
 from meshcache.host import coherence
+from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store, open_store
 from meshcache.store.coherence.copies import CopyLease
+from meshcache.store.coherence.stamps import CopyStamps
 from meshcache.store.record import Entry
+from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.recovery import make_pattern_record
 
 OWNER, TOKEN, NEVER = 7, 99, float("inf")
 
@@ -70,6 +74,84 @@ def test_a_value_whose_tag_was_invalidated_in_flight_is_not_copied(store):
 
     put(store, key, value)
     assert get(store, key) == value
+
+
+def clear(store, name, up_to=0):
+    list(store.clear(name, 10**18, up_to))
+
+
+@pytest.mark.parametrize("value", [b"v", Envelope(b"v", tags=(5,)).wrap()])
+def test_a_clear_ends_only_the_copies_that_it_covers(store, value):
+    variant = b"\1\0variant"
+    keys = b"c\0k", b"c|f|1\0k", variant + b"c|g|1\0k", b"d\0k"
+    for key in keys:
+        put(store, key, value)
+
+    for name, kept in [
+        (b"other", keys),
+        (b"c|g|1", (keys[0], keys[1], keys[3])),
+        (b"c", keys[3:]),
+        (b"other", keys[3:]),
+    ]:
+        clear(store, name)
+        assert [*kept] == [key for key in keys if get(store, key) == value]
+
+
+CHANGES = {
+    "write": lambda store: store.stamps.invalidate(key_hash(b"c\0k"), 5),
+    "tag": lambda store: list(store.invalidate_tags([5], 10**18)),
+    "reset": lambda store: store.stamps.reset_all(),
+    "own clear": lambda store: clear(store, b"c"),
+    "own earlier clear": lambda store: clear(store, b"c", up_to=7),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_clear_of_another_cache_revives_no_copy(store, change):
+    clear(store, b"c")
+    put(store, b"c\0k", Envelope(b"v", tags=(5,)).wrap())
+    clear(store, b"other")
+    assert get(store, b"c\0k")
+
+    CHANGES[change](store)
+    assert get(store, b"c\0k") is None
+    clear(store, b"other")
+    assert get(store, b"c\0k") is None
+
+
+def test_a_copy_that_arrives_in_the_middle_of_its_clear_ends_with_it(
+    store, monkeypatch
+):
+    key, note_clear = b"c\0k", CopyStamps.note_clear
+    stamp = store.copies.make_stamp(key_hash(key))
+
+    def put_and_note(*arguments):
+        store.copies.put(key, key_hash(key), Entry(b"v", 1, NEVER), stamp, (0, TOKEN))
+        note_clear(*arguments)
+
+    monkeypatch.setattr(CopyStamps, "note_clear", put_and_note)
+    clear(store, b"c")
+
+    assert get(store, key) is None
+
+
+@pytest.mark.parametrize(
+    ("glob", "kept"),
+    [
+        (b"c\0s:1:user:7:*", [b"c\0s:1:page:7", b"c\0s", b"d\0s:1:user:7:a"]),
+        (b"c\0s:1:*user", [b"d\0s:1:user:7:a"]),
+        (b"c*", []),
+    ],
+)
+def test_a_pattern_ends_the_copies_that_begin_like_it(store, glob, kept):
+    keys = b"c\0s:1:user:7:a", b"c\0s:1:page:7", b"c\0s", b"d\0s:1:user:7:a"
+    for key in keys:
+        put(store, key, b"v")
+    invalidator = RecoveryState(store, map_recovery(store, None), 0.0).invalidator
+
+    list(invalidator.mark(make_pattern_record(glob), 0, 10**18))
+
+    assert kept == [key for key in keys if get(store, key)]
 
 
 def test_a_full_ring_keeps_what_is_read_and_never_returns_another_value(store):

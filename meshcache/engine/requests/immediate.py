@@ -438,7 +438,7 @@ class RequestHandler:
             if not -1 <= lease.row < ROWS or len(value) > max_bytes:
                 return
             hashed, outcome = key_hash(key), encode_outcome(VALUE, key, value)
-            is_posted = bool(seconds) and store.may_post(key, value, now)
+            is_posted = bool(seconds) and store.may_post(now)
             end = value, now + seconds if seconds else 0.0, *clock, outcome
             code = _try_now(store.finish(lease, key, hashed, *end, is_posted=is_posted))
             if code is None:

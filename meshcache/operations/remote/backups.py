@@ -146,29 +146,50 @@ def update_backup_now(runtime: Runtime, write: ExecutedWrite) -> Waited | None:
 
 
 def post_to_backups(runtime: Runtime, loads: Sequence[ExecutedWrite]) -> Steps[None]:
-    """Send the results of loaders to their backups, without waiting for any of them.
+    """Send the results of loaders to their backups, without waiting for small ones.
 
     If a backup then refuses one, the owner's next check brings it there.
     """
     mine = runtime.store.shared.host
+    large: _Groups = {}
     for host, group in _group_posts(loads):
-        strings, is_sent = _encode_writes(group), False
+        first, is_sent = group[0], False
         if host == mine:
-            is_sent = try_now(_accept_here(runtime, group, strings)) == HIT
+            is_sent = (
+                try_now(_accept_here(runtime, group, _encode_writes(group))) == HIT
+            )
         elif upstream := _find_at_hand(runtime, host):
-            part = _build_request(runtime, upstream, group, strings)
-            is_sent = yield PostRequest(part)
+            if len(first.key) + len(first.value or b"") <= requests.MAX_POSTED_BYTES:
+                part = _build_request(runtime, upstream, group, _encode_writes(group))
+                is_sent = yield PostRequest(part)
+            elif not runtime.is_slow(host):
+                large.setdefault((first.owner, host), []).extend(group)
+                continue
         if not is_sent:
             leave_to_stream(runtime, group)
             if host != mine:  # For the next time.
                 lacking = (host_id_of(host),)
                 runtime.notify(ops.SelectUpstreams(lacking, 0.0, is_for_backups=True))
+    if large:
+        yield from _send_large_results(runtime, large)
+
+
+def _send_large_results(runtime: Runtime, groups: _Groups) -> Steps[None]:
+    """Make one short attempt, since a socket cannot take these without blocking."""
+    batches, size = _encode_batches(runtime, groups)
+    seconds = find_first_wait(runtime.config.request_timeout)
+    seconds += size / MIN_BYTES_PER_SECOND
+    until = monotonic() + seconds
+    statuses = yield from _send_batches(runtime, groups, batches, seconds, until)
+    for (path, _), status in zip(batches, statuses, strict=True):
+        if status != HIT:
+            leave_to_stream(runtime, groups[path])
 
 
 def _group_posts(
     loads: Sequence[ExecutedWrite],
 ) -> Iterator[tuple[int, list[ExecutedWrite]]]:
-    """Yield backup hosts with loads of one owner, in groups too small to block."""
+    """Yield backup hosts with loads of one owner: several small ones, or one large."""
     for (_, host), writes in _group_by_path(loads).items():
         first = size = 0
         for index, each in enumerate(writes):

@@ -6,7 +6,8 @@ oldest records are overwritten first, and one that is read shortly before that i
 appended again. The ring grows for as long as there is memory to spare.
 
 A record is valid under the stamp and the lease's token that it was fetched with. The
-stamp of a value with tags includes their marks, as that of a near entry does.
+stamp of a value with tags includes their marks, as that of a near entry does. After a
+clear, the seal at the record's end decides (seals.py).
 
 native/copies.h and native/client.h do the same for the compiled client.
 """
@@ -24,6 +25,7 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.codec.envelope import MARK, tags_of
 from meshcache.native import view_shared
+from meshcache.store.coherence.seals import NO_SEAL, is_from_clear, make_seal
 from meshcache.store.coherence.tables import (
     BUCKET_SHIFT,
     ROW_WORDS,
@@ -33,10 +35,12 @@ from meshcache.store.coherence.tables import (
 )
 from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
-from meshcache.store.tags import Sketch, Summed
+from meshcache.store.shared import Shared
+from meshcache.store.tags import Summed
 
 _HEAD: Final = Struct("=QQ")  # The key's hash and the checksum of the rest.
 _BODY: Final = Struct("=QQQdII")  # Stamp, token, version, expiry, row, value length.
+_SEAL: Final = Struct("=Q")  # Follows the value. Release 0.13 writes none.
 _FIXED_BYTES: Final = _HEAD.size + _BODY.size
 _WAYS: Final = 4
 _SLOT_SHARE: Final = 128
@@ -72,24 +76,20 @@ class Copies:
 
     Args:
         tables: has the stamps and the leases.
-        tags: the marks of invalidated tags.
+        shared: has the marks of tags and clears.
         space: where the copies are kept.
-        read_trusted_until: returns `Shared.trusted_until`.
     """
 
     def __init__(
-        self,
-        tables: CoherenceTables,
-        tags: Sketch,
-        space: CopySpace,
-        read_trusted_until: Callable[[], float],
+        self, tables: CoherenceTables, shared: Shared, space: CopySpace
     ) -> None:
         memory, start, self._header, self._reserve, scores = space
         self.scores: Final = scores
         self.leases: Final = CopyLeases(tables)
         self._stamps = tables.stamps
-        self._tags = tags
-        self._read_trusted_until = read_trusted_until
+        self._tags = shared.tags
+        self._cleared = shared.cleared
+        self._read_trusted_until = shared.read_trusted_until
         self._memory = memory
         self._start, self._end = start, len(memory) & ~7
         self._sets = (self._end - start) // _SLOT_SHARE // _WAYS
@@ -116,6 +116,7 @@ class Copies:
             "copies": self._memory,
             "copies_start": self._start,
             "copies_header": self._header,
+            "cleared_slots": self._cleared.slots,
             "allocate": self._allocate,
             "add_tags": self._add_tags,
             "make_stamp": self._make_near_stamp,
@@ -163,23 +164,30 @@ class Copies:
         total, token, version, expires, row, length = _BODY.unpack_from(body)
         # Most copies end by a write, and their value need not be read to see that.
         is_plain = memory[value_at : value_at + 1] != MARK
-        is_ended = expires <= now or (
-            is_plain and total != self._stamps[hashed >> BUCKET_SHIFT]
-        )
-        if is_ended or value_at + length > room or not body.endswith(key):
+        is_written = is_plain and (total ^ self._stamps[hashed >> BUCKET_SHIFT]) >> 32
+        end = value_at + length
+        if expires <= now or is_written or end > room or not body.endswith(key):
             return None
-        stamp, value = self.make_stamp(hashed), memory[value_at : value_at + length]
-        if self._words[at // 8 + 1] != _checksum(body, value):
+        stamp, value = self.make_stamp(hashed), memory[value_at:end]
+        checksum = _checksum(body, value)
+        if self._words[at // 8 + 1] != checksum:
             return None
+        has_seal = end + _SEAL.size <= room
+        seal = _SEAL.unpack_from(memory, end)[0] if has_seal else NO_SEAL
         stamp.until = self.leases.read_end(row, token)
-        if stamp.until <= now or total != self._add_tags(stamp.generation, value):
+        current = self._add_tags(stamp.generation, value)
+        is_current = total == current or (
+            is_from_clear(stamp.generation, cleared := self._cleared)
+            and seal == make_seal(key, stamp.generation, current, cleared, checksum)
+        )
+        if stamp.until <= now or not is_current:
             return None
         if renews and stamp.until - RENEW_AHEAD_SECONDS > now:
             stamp.until -= RENEW_AHEAD_SECONDS
         elif renews and not self.leases.is_renewing(row):
             return None
         if self._is_old(at, room):
-            self._append(hashed, body, value)
+            self._append(hashed, body, value, checksum, seal)
         stamp.read_until = partial(self._read_near_until, row, token)
         return Entry(value, version, expires), stamp
 
@@ -210,20 +218,30 @@ class Copies:
         value, version, expires = entry
         stamp.read_until = partial(self._read_near_until, *lease)
         total = self._add_tags(stamp.generation, value)
-        if total != stamp.generation and not self._tags.quiet_since(stamp.tag_changes):
-            return  # One of its tags may have been invalidated since the request.
-        if stamp.is_current and len(value) * _LARGEST_SHARE < self._end - self._ring_at:
-            row, token = lease
-            body = _BODY.pack(total, token, version, expires, row, len(value)) + key
-            self._append(hashed, body, value)
+        if len(value) * _LARGEST_SHARE >= self._end - self._ring_at:
+            return
+        row, token = lease
+        body = _BODY.pack(total, token, version, expires, row, len(value)) + key
+        checksum = _checksum(body, value)
+        seal = make_seal(key, stamp.generation, total, self._cleared, checksum)
+        if not self._tags.quiet_since(stamp.tag_changes):
+            if total != stamp.generation:
+                return  # One of its tags may have been invalidated since the request.
+            seal = NO_SEAL  # It may include the mark of a clear since the request.
+        if stamp.is_current:
+            self._append(hashed, body, value, checksum, seal)
 
-    def _append(self, hashed: int, body: bytes, value: bytes) -> None:
+    def _append(
+        self, hashed: int, body: bytes, value: bytes, checksum: int, seal: int
+    ) -> None:
         value_offset = _HEAD.size + len(body)
-        at = self._allocate(value_offset + len(value) + 7 & ~7)
+        seal_offset = value_offset + len(value)
+        at = self._allocate(seal_offset + _SEAL.size + 7 & ~7)
         if at is not None:
             slot = self._choose_slot(hashed, at)
-            head = _HEAD.pack(hashed, _checksum(body, value))
-            self._memory[at + value_offset : at + value_offset + len(value)] = value
+            head = _HEAD.pack(hashed, checksum)
+            self._memory[at + value_offset : at + seal_offset] = value
+            _SEAL.pack_into(self._memory, at + seal_offset, seal)
             self._memory[at : at + value_offset] = head + body
             self._index[slot] = at // 8
 

@@ -6,10 +6,12 @@ the stamp is unchanged. So an invalidation that overtakes the reply still wins.
 A stamp is an unused number, above the id of the log record that changed it. A record
 arrives twice, from its writer and with the next renewal, and the second time must not
 end a copy that was fetched in between. Changing a stamp needs no lock.
+A clear replaces only the id; see seals.py.
 """
 
 from __future__ import annotations
 
+import sys
 from array import array
 from collections.abc import Iterable
 from itertools import count
@@ -63,6 +65,12 @@ class CopyStamps:
         words = array("Q", [self._draw()]) * size
         for partition in partitions:
             stamps[partition * size : (partition + 1) * size] = words
+
+    def note_clear(self, number: int) -> None:
+        """Give every stamp a clear *number*. A write's upper half stays as it is."""
+        if self._tables.is_active:
+            halves = self._tables.stamps.cast("B").cast("I")
+            halves[sys.byteorder == "big" :: 2] = array("I", [number]) * BUCKETS
 
     def reset_all(self) -> None:
         """End all copies."""
