@@ -9,7 +9,9 @@ caller and Redis. One Redis is plain. The other has TLS and a replica, for which
 call waits. The sides take turns, and a ratio is the median of those of the rounds.
 
 The calls are in interface_calls.py. Where one includes a framework's request or a
-write to SQLite, it does so on every side.
+write to SQLite, it does so on every side. Each kind of write, clear and commit also has
+a row with reads of other keys after it, which the median leaves out. The last column
+counts the values that a call has had to fetch from other hosts.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ COLUMNS = {
     "redis_us": "Redis, µs",
     "by_redis": "/ Redis",
     "by_replicated": "/ Redis with a replica and TLS",
+    "fetched": "fetched from other hosts",
 }
 
 Table = dict[str, dict[str, float]]
@@ -122,11 +125,16 @@ def start_redis() -> Iterator[tuple[Side, Side]]:
         )
 
 
+def count_fetched() -> int:
+    return meshcache.start().stats()["reads"]["peer"]
+
+
 class Timer:
-    """Times one row on one side."""
+    """Times one row on one side, and counts the values `fetched` from other hosts."""
 
     def __init__(self, row: Row, side: Side, runner: asyncio.Runner) -> None:
         self.row, self.loop = row, runner.get_loop()
+        self.fetched = 0
         # These are the ids that clock_getcpuclockid() returns on Linux.
         self.clocks = [~pid << 3 | 2 for pid in side.pids]
         self.clocks.append(time.CLOCK_PROCESS_CPUTIME_ID)
@@ -144,6 +152,7 @@ class Timer:
         if prepare is not None:
             prepare(calls)
             time.sleep(0.01)
+        fetched = count_fetched()
         before = sum(map(time.clock_gettime, self.clocks))
         if inspect.iscoroutinefunction(call):
             self.loop.run_until_complete(await_calls())
@@ -151,7 +160,9 @@ class Timer:
             for n in range(calls):
                 call(n % KEYS)
         time.sleep(0.002)  # For the work that the calls have left to the background.
-        return (sum(map(time.clock_gettime, self.clocks)) - before) / calls
+        seconds = sum(map(time.clock_gettime, self.clocks)) - before
+        self.fetched += count_fetched() - fetched
+        return seconds / calls
 
     def warm_up(self) -> int:
         """Read each key twice unless that is slow, and return the calls of a turn."""
@@ -167,18 +178,20 @@ class Timer:
 
 def compare(timers: Sequence[Timer], rounds: int, *, quick: bool) -> dict[str, float]:
     turns = [(timer, 1 if quick else timer.warm_up()) for timer in timers]
+    timers[0].fetched = 0
     costs = [[timer.take_turn(calls) for timer, calls in turns] for _ in range(rounds)]
     return {
         "meshcache_us": median(ours for ours, _, _ in costs) * 1e6,
         "redis_us": median(plain for _, plain, _ in costs) * 1e6,
         "by_redis": median(ours / plain for ours, plain, _ in costs),
         "by_replicated": median(ours / replicated for ours, _, replicated in costs),
+        "fetched": timers[0].fetched / rounds / turns[0][1],
     }
 
 
 def measure(hosts: int, options: argparse.Namespace) -> Table:
     """Time the rows. It sets up Django and the default node, so it needs a process."""
-    from interface_calls import GROUPS, configure_django
+    from interface_calls import GROUPS, THEN_READS, configure_django
 
     table: Table = {}
     with (
@@ -198,9 +211,10 @@ def measure(hosts: int, options: argparse.Namespace) -> Table:
                     )
     if not table:
         raise SystemExit(f"no row matches {options.only!r}")
-    table[f"the median of {len(table)} rows"] = {
-        column: median(row[column] for row in table.values()) for column in COLUMNS
-    }
+    if plain := [row for name, row in table.items() if not name.endswith(THEN_READS)]:
+        table[f"the median of {len(plain)} rows"] = {
+            column: median(row[column] for row in plain) for column in COLUMNS
+        }
     return table
 
 

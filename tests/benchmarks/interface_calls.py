@@ -26,6 +26,7 @@ import meshcache
 
 KEYS = 48
 """A call gets a number below this, so a hit is a repeated read of its key."""
+THEN_READS = f", then {KEYS} other reads"
 TTL = 300
 SMALL = {"id": 7, "name": "green tea", "tags": ["a", "b"], "text": "x" * 150}
 BROWSER_HEADERS = {
@@ -83,6 +84,37 @@ def get_django_cache(url: str | None) -> Any:
     from django.core.cache import caches
 
     return caches[url or "default"]
+
+
+def add_reads(url: str | None, row: Row) -> Row:
+    """Return a row that also shows what the call costs the next reads of other keys."""
+    backend, group = get_django_cache(url), take_unused()
+    keys = [f"read{group}:{n}" for n in range(KEYS)]
+
+    @cache
+    def write_keys() -> None:
+        backend.set_many(dict.fromkeys(keys, SMALL))
+
+    def prepare(calls: int) -> None:
+        write_keys()
+        if row.prepare is not None:
+            row.prepare(calls)
+        read_keys()
+
+    def read_keys() -> None:
+        for key in keys:
+            assert backend.get(key) is not None
+
+    def call(n: int) -> None:
+        row.call(n)
+        read_keys()
+
+    return Row(row.name + THEN_READS, call, prepare)
+
+
+def without_and_with_reads(url: str | None, row: Row) -> Rows:
+    yield row
+    yield add_reads(url, row)
 
 
 def call_django_sizes(url: str | None) -> Rows:
@@ -174,6 +206,23 @@ def call_django_batches(url: str | None) -> Rows:
         )
 
 
+def call_django_writes(url: str | None) -> Rows:
+    backend = get_django_cache(url)
+    batch = {f"written{n}": SMALL for n in range(10)}
+    backend.set("written", 0)
+    # As with a second alias, which on Redis needs a database of its own.
+    clear = redis.from_url(url, db=1).flushdb if url else meshcache.Cache("other").clear
+    for name, call in {
+        "django set": lambda n: backend.set(f"written:{n}", SMALL),
+        "django delete": lambda n: backend.delete(f"written:{n}"),
+        "django incr": lambda _: backend.incr("written"),
+        "django set_many of 10": lambda _: backend.set_many(batch),
+        "django delete_many of 10": lambda _: backend.delete_many([*batch]),
+        "clear of another cache": lambda _: clear(),
+    }.items():
+        yield add_reads(url, Row(name, call))
+
+
 def call_django_pages(url: str | None) -> Rows:
     from django.contrib.sessions.backends.cache import SessionStore
     from django.http import HttpResponse
@@ -231,6 +280,8 @@ def call_django_patterns(url: str | None) -> Rows:
             partial(set_and_delete, star, count, itersize),
         )
     yield Row("django keys, 11 of 20,000", list_keys)
+    delete = partial(set_and_delete, "", 5, 10_000)
+    yield add_reads(url, Row("django delete_pattern user:7:*, 5 of 20,000", delete))
     backend.clear()
 
 
@@ -360,6 +411,7 @@ class OnMeshcache:
         self.load_scoped = meshcache.memoize(ttl=TTL, scope=tenant.get)(load_scoped)
         self.load_wide = meshcache.memoize(ttl=TTL)(load_wide)
         self.invalidate = self.load.invalidate
+        self.invalidate_all = self.load.invalidate_all
         self.ainvalidate = self.aload.ainvalidate
         self.invalidate_tag = meshcache.invalidate_tags
         self.lock = self.alock = meshcache.Cache("locks").lock
@@ -415,6 +467,10 @@ class OnRedis:
     def invalidate(self, n: int) -> None:
         self.client.delete(f"one:{n}")
 
+    def invalidate_all(self) -> None:
+        """Raise a generation. The timed reads are spared the cost of fetching it."""
+        self.client.incr("one:generation")
+
     async def ainvalidate(self, n: int) -> None:
         await self.aclient.delete(f"async:{n}")
 
@@ -446,7 +502,7 @@ def call_memoize(url: str | None) -> Rows:
     yield Row("memoize with a scope, hit", side.load_scoped)
     yield Row("memoize with 100 tags, hit", side.load_wide)
     yield Row("memoize, miss", lambda _: side.load(take_unused()))
-    yield Row("memoize, invalidate", side.invalidate)
+    yield from without_and_with_reads(url, Row("memoize, invalidate", side.invalidate))
     yield Row(
         "memoize, invalidate and load", lambda n: (side.invalidate(n), side.load(n))
     )
@@ -467,7 +523,11 @@ def call_memoize(url: str | None) -> Rows:
     yield Row("lock", lock)
     yield Row("async lock", alock)
     yield Row("memoize with a tag, miss", lambda _: side.load_tagged(take_unused()))
-    yield Row("invalidate_tags", lambda n: side.invalidate_tag(f"user:{n}"))
+    by_tag = Row("invalidate_tags", lambda n: side.invalidate_tag(f"user:{n}"))
+    yield from without_and_with_reads(url, by_tag)
+    yield add_reads(
+        url, Row("memoize, invalidate_all", lambda _: side.invalidate_all())
+    )
 
 
 class PagesOnRedis:
@@ -607,11 +667,13 @@ def call_django_models(url: str | None) -> Rows:
 
     for kind, model in ("with", by_row), ("without", whole):
         name = f"depends_on {kind} arguments, save"
-        yield Row(name, partial(save, [*model.objects.all()]))
-    yield Row("depends_on, QuerySet.update", update)
+        saves = Row(name, partial(save, [*model.objects.all()]))
+        yield from without_and_with_reads(url, saves)
+    yield from without_and_with_reads(url, Row("depends_on, QuerySet.update", update))
     yield Row("depends_on(), hit", read)
     yield Row("depends_on(), miss", lambda _: read(take_unused()))
-    yield Row("depends_on(), save", partial(save, [*unlisted.objects.all()]), read)
+    saves = Row("depends_on(), save", partial(save, [*unlisted.objects.all()]), read)
+    yield from without_and_with_reads(url, saves)
 
 
 def call_sqlalchemy_models(url: str | None) -> Rows:
@@ -647,7 +709,8 @@ def call_sqlalchemy_models(url: str | None) -> Rows:
             session.add_all(rows)
             session.commit()
             name = f"sqlalchemy depends_on {kind} arguments, save"
-            yield Row(name, partial(save, session, rows))
+            saves = Row(name, partial(save, session, rows))
+            yield from without_and_with_reads(url, saves)
     engine.dispose()
 
 
@@ -655,6 +718,7 @@ GROUPS = (
     call_django_sizes,
     call_django_keys,
     call_django_batches,
+    call_django_writes,
     call_django_pages,
     call_django_patterns,
     call_flask_caching,
