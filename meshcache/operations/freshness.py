@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from enum import Enum
 from itertools import islice
-from math import exp, log
+from math import exp, inf, log
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshcache.codec.envelope import Envelope
@@ -130,6 +130,7 @@ class StorePolicy(NamedTuple):
         errors: the exception types that are cached.
         error_ttl: their TTL; 0 disables caching them.
         tags: the hashes of the entry's tags.
+        max_ttl: the limit that its load has inherited; see `lifetimes`.
     """
 
     ttl: TtlOf = UNSET
@@ -138,6 +139,7 @@ class StorePolicy(NamedTuple):
     errors: tuple[type[Exception], ...] = ()
     error_ttl: float | None = 0.0
     tags: tuple[int, ...] = ()
+    max_ttl: float = inf
 
     def ttl_of(self, value: object) -> Ttl:
         """Return the TTL of *value*; 0 if it must not be stored."""

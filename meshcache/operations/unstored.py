@@ -7,6 +7,7 @@ reported if the unstored results have outnumbered the stored ones for long.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, final
 
 from meshcache.clock import NEVER
@@ -16,6 +17,9 @@ from meshcache.runtime.metrics.counters import ReadCounters
 MIN_LENGTH: Final = 5
 MAX_EXCESS: Final = 20
 """By how many the unstored results may outnumber the stored ones."""
+MAX_RELOADS: Final = 20
+"""Results in a row that are loaded again within their TTL, without a hit between."""
+MAX_LOADED: Final = 256
 MIN_SILENCE: Final = 30.0
 """Seconds. A host that dies or restarts is replaced sooner, and is logged by itself."""
 
@@ -41,6 +45,9 @@ class UnstoredStreak:
         self._has_worked = False
         self._last_sent = 0
         self._silent_since = NEVER
+        self._loaded: dict[object, float] = {}  # Until when each could have stayed.
+        self._reloads = 0
+        self._hits = 0
 
     def record_stored(self) -> None:
         """Count a result that was stored."""
@@ -55,12 +62,39 @@ class UnstoredStreak:
         if not self.is_watching:
             return
         if self._length >= MIN_LENGTH and not self._has_worked:
-            counts = self._counters.as_dict()
-            self._has_worked = any(counts[name] for name in ("near", "host", "peer"))
+            self._has_worked = self._count_hits() > 0
             if not self._has_worked:
                 self._warn(f"the last {MIN_LENGTH}", reason)
         elif self._excess >= MAX_EXCESS:
             self._warn("most of the recent", reason)
+
+    def _count_hits(self) -> int:
+        counts = self._counters.as_dict()
+        return sum(counts[name] for name in ("near", "host", "peer"))
+
+    def record_load(
+        self, key: object, ttl: float | None, sources: Iterable[str], now: float
+    ) -> None:
+        """Count a result that follows *sources*, which may be what keeps ending it."""
+        if len(self._loaded) >= MAX_LOADED:
+            self._loaded = {}
+        is_early = now < self._loaded.get(key, 0)
+        self._loaded[key] = NEVER if ttl is None else now + ttl / 2
+        if not is_early:
+            return
+        hits = self._count_hits()
+        self._reloads = self._reloads + 1 if hits == self._hits else 1
+        self._hits = hits
+        if self._reloads >= MAX_RELOADS and self.is_watching:
+            self.is_watching = False
+            _log.warning(
+                "%s had no hit in its last %d loads. Besides its queries, it follows "
+                "%s; read in meshcache.untracked() what changes at every call, and see "
+                "`meshcache invalidations`",
+                self._label,
+                MAX_RELOADS,
+                " and ".join(sorted(sources)),
+            )
 
     def _warn(self, which: str, reason: str) -> None:
         self.is_watching = False

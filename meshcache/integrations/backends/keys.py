@@ -9,6 +9,7 @@ from typing import Final
 
 from meshcache.cache import Cache
 from meshcache.operations.invalidations import delete_matching
+from meshcache.operations.keys.following import follow_pattern
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.steps import Steps, run
 from meshcache.patterns import compile_glob, escape_literal
@@ -93,7 +94,8 @@ def prepare_delete(cache: Cache, pattern: str) -> tuple[Runtime | None, Steps[in
     """Return the runtime and the steps of `delete_keys`."""
     region, globs = cache.region, _make_globs(cache, pattern)
     runtime = region.attached()
-    return runtime, delete_matching(region, runtime, region.prefix + _STR, globs)
+    steps = delete_matching(region, runtime, region.prefix + _STR, globs)
+    return runtime, follow_pattern(region, runtime, steps)
 
 
 def _make_globs(cache: Cache, pattern: str) -> list[bytes]:

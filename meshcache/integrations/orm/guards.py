@@ -90,7 +90,8 @@ class Guard:
         """Do `add_tables` for the application's own invalidations."""
         found: dict[Runtime, Note] = {}
         for repeat, items in [*repeats.items()]:  # Another thread may add one.
-            if (runtime := repeat.region.runtime) is None:
+            # A late delete could remove a value that was written since.
+            if (runtime := repeat.region.runtime) is None or repeat.is_delete:
                 continue
             if repeat.aliases is None:
                 note = Note(frozenset(list(items or ())[:MAX_TAGS]))

@@ -24,6 +24,7 @@ from meshcache.operations.invalidations import (
     invalidate_hashes,
     share_broadcasts,
 )
+from meshcache.operations.keys.deletions import delete_again
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import delete_many
@@ -125,6 +126,7 @@ class InvalidationBatch:
 
     def __init__(self) -> None:
         self._groups: dict[tuple[Runtime | None, bool], _Group] = {}
+        self._deletes: list[BatchedWrite] = []
 
     def _open_group(self, region: Region, runtime: Runtime | None) -> _Group:
         key = runtime, region.lenient
@@ -158,6 +160,11 @@ class InvalidationBatch:
     def add_repeat(self, repeat: Repeat, items: Collection[Any] | None) -> None:
         """Add an invalidation of the application."""
         region = repeat.region
+        if repeat.is_delete:
+            runtime = region.attached()
+            steps = delete_again(region, runtime, [*(items or ())])
+            self._deletes.append(BatchedWrite(runtime, steps))
+            return
         group = self._open_group(region, region.attached())
         if items is None:
             group.cleared[region.name] = region
@@ -175,6 +182,7 @@ class InvalidationBatch:
 
     def list_writes(self) -> Iterator[BatchedWrite]:
         """Yield the writes to call. Each one may fail without affecting the others."""
+        yield from self._deletes  # First, since a result can be built from such a key.
         for group in self._groups.values():
             region, runtime = group.region, group.runtime
             if keys := group.list_stored_keys():

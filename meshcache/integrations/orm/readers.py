@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, final
 
 from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.forks import call_after_fork
+from meshcache.integrations.orm.keys import watch_keys
 from meshcache.integrations.orm.tables import (
     ANY_FUNCTION,
     Reading,
@@ -129,6 +130,7 @@ class TableReader:
         self.is_followed = True
         node_preparations[region.node_source] = self.source.complete_once
         _unprepared.add(self)
+        watch_keys(self.source)
 
     def list_models(self) -> list[str]:
         """See `Reader`."""
@@ -210,6 +212,13 @@ class TableReader:
             if not _is_current(source, witnesses, load, snapshot):
                 load.keep_private(OLD_ROWS)
         return self._require(load, tables, readings, witnesses)
+
+    def is_current(
+        self, load: ActiveLoad, tables: Collection[str], snapshot: Snapshot
+    ) -> bool:
+        """Return whether `record` would accept rows of *tables* from *snapshot*."""
+        witnesses = [_find_witness(self._describe(t), load, snapshot) for t in tables]
+        return _is_current(self.source, witnesses, load, snapshot)
 
     def _require(
         self,

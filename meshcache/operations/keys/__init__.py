@@ -1,0 +1,1 @@
+"""What the reads and writes of a `Cache` mean for `depends_on` and for transactions."""
