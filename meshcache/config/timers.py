@@ -6,7 +6,7 @@ is a constant, and the settings only move the timers above it:
     HEARTBEAT_INTERVAL < TRUST_SECONDS <= EARLIEST_VERDICT < MIN_SUSPICION_SECONDS
     CONFIRMATION_SECONDS <= MIN_REFUTATION_SECONDS < EARLIEST_VERDICT
     MAX_BACKUP_DELAY < EARLIEST_VERDICT
-    the default probe_interval < VERDICT_SPREAD < DOUBT_SECONDS
+    the default verdict_time + MAX_CLAIM_DELAY < PATIENT_TIMEOUT
 
 A timer that must outlast a verdict grows with the settings (`Settings.detection_time`).
 docs/internals/protocol.md says what each inequality prevents.
@@ -39,9 +39,6 @@ EARLIEST_VERDICT: Final = 3.0
 
 MIN_SUSPICION_SECONDS: Final = EARLIEST_VERDICT + 0.5
 """The margin is for a suspicion that begins just before its suspect stops running."""
-
-VERDICT_SPREAD: Final = EARLIEST_VERDICT
-"""The most time between the verdicts of two hosts on each other, without overload."""
 
 DOUBT_SECONDS: Final = 10.0
 """After a verdict, by when a host that is only out of reach has made its own."""

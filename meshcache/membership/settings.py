@@ -22,6 +22,7 @@ from meshcache.errors import ConfigError
 _QUICK_LIVE: Final = 3
 _SCALE_FROM: Final = 32
 _PROBES_TO_NOTICE: Final = 6
+_USUAL_PROBES_TO_NOTICE: Final = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +74,12 @@ class Settings(Membership):
     def refutation_time(self) -> float:
         """Seconds in which a member can refute an unexpected report of its death."""
         return max(self.probe_interval, MIN_REFUTATION_SECONDS)
+
+    @property
+    def verdict_time(self) -> float:
+        """Seconds in which healthy hosts declare a silent one dead."""
+        noticed_after = _USUAL_PROBES_TO_NOTICE * self.probe_interval
+        return noticed_after + self.suspicion_bounds(1)[0]
 
     @property
     def detection_time(self) -> float:

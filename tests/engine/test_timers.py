@@ -59,12 +59,13 @@ def test_the_inequalities_hold_for_all_settings(settings, members):
 
 def test_the_constant_timers_are_in_order():
     longest_write = LIFETIME * RANGES["request_timeout"].high
+    verdict_time = Settings.of(Config()).verdict_time
 
     assert HEARTBEAT_INTERVAL < timers.TRUST_SECONDS <= timers.EARLIEST_VERDICT
     assert max(COPY_LEASE_SECONDS, CONTACT_SECONDS) < timers.EARLIEST_VERDICT
     assert timers.MAX_BACKUP_DELAY < timers.EARLIEST_VERDICT
-    assert Settings.of(Config()).probe_interval < timers.VERDICT_SPREAD
-    assert timers.VERDICT_SPREAD < timers.DOUBT_SECONDS < FIRST_ABSENCE
+    assert verdict_time + timers.MAX_CLAIM_DELAY < timers.PATIENT_TIMEOUT
+    assert timers.DOUBT_SECONDS < FIRST_ABSENCE
     assert max(longest_write, MAX_DETECTION_TIME) <= round(time_of(GAP_MARGIN) / 1e9)
 
 

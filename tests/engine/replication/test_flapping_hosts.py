@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from meshcache.codec.keys import full_key
-from meshcache.config.timers import DOUBT_SECONDS, VERDICT_SPREAD
+from meshcache.config.timers import DOUBT_SECONDS, MAX_CLAIM_DELAY
 from meshcache.engine.cluster.fences import MAX_UNFENCED_SECONDS
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.membership.machine import Swim
@@ -366,9 +366,37 @@ def test_the_survivor_of_two_hosts_soon_gives_up_what_has_not_arrived(world):
     cluster.await_release(by=HEALTHY, to=LOOSE).release()
     cluster.wait(lambda: cluster.count(LOOSE, State.ARRIVING))
     cluster.cut()
-    cluster.await_own_verdict()
 
-    cluster.simulator.advance(VERDICT_SPREAD + 1)
+    cluster.simulator.advance(cluster.mesh.config.outage_timeout - 0.5)
+
+    assert PARTITIONS == cluster.mesh.held(LOOSE)
+
+
+def kill_others_before_merge(world, *, is_silent: bool) -> Cluster:
+    """Let the loose host return, and lose both others before it has claimed a thing."""
+    cluster = Cluster(world, LOOSE, HEALTHY, THIRD)
+    cluster.change_without_loose_host()
+    claims = Hold(cluster, *CLAIMS, by=LOOSE)
+    cluster.heal()
+    cluster.wait(lambda: claims.held and not cluster.mesh.held(LOOSE))
+    for host in HEALTHY, THIRD:
+        cluster.mesh.stop_host(host, silent=is_silent)
+    return cluster
+
+
+@pytest.mark.release
+def test_a_write_outlasts_the_death_of_both_other_hosts_before_a_merge(world):
+    cluster = kill_others_before_merge(world, is_silent=False)
+
+    assert [] == call(cluster.mesh, LOOSE, "aset_many", OLD)
+
+
+@pytest.mark.release
+def test_a_host_waits_only_briefly_after_a_late_verdict_of_its_own(world):
+    cluster = kill_others_before_merge(world, is_silent=True)
+    cluster.wait(lambda: cluster.store(LOOSE).shared.host_count == 1, every=0.1)
+
+    cluster.simulator.advance(cluster.mesh.config.probe_interval + MAX_CLAIM_DELAY)
 
     assert PARTITIONS == cluster.mesh.held(LOOSE)
 
