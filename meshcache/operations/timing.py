@@ -225,7 +225,7 @@ class CallTimer:
         causes = {
             ops.SkipBackup: ("backup", host_id_of(silent_backup)),
             ops.FetchArriving: ("handover", self._runtime.me.host_id),
-            ops.GuessBackups: ("backup", None),
+            ops.GuessBackups: ("local", self._runtime.me.host_id),
             ops.FindWitness: ("backup", None),
         }
         if isinstance(step, ops.Awaited):
