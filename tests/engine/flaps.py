@@ -62,7 +62,7 @@ class FlappingScene(Scene):
 
         super().__init__(make_world, None, seed, hosts=layout.hosts, replicas=None)
         self.layout = layout
-        self.timeouts = 0
+        self.is_flapping = True
         self.victim = self.failing = self.rng.choice(["host-0", *self.hosts()])
         self.idle = {self.victim}
         self.keys = self.untouched + self.changing + self.tagged
@@ -74,11 +74,6 @@ class FlappingScene(Scene):
         """Let the flapping host's application write, if it has one."""
         if self.layout.has_own_traffic:
             self.mesh.begin(self.rng.choice(self.sides[1]), self.write_own_key)
-
-    def excuse_timeout(self, began: float) -> bool:
-        has_timed_out = self.simulator.now >= began + self.mesh.config.outage_timeout
-        self.timeouts += has_timed_out
-        return has_timed_out
 
     async def write_own_key(self, seat) -> None:
         cache, key = self.cache(seat), self.rng.choice(self.alone)

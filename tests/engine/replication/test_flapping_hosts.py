@@ -7,6 +7,7 @@ and be back, while they still trust it. `tests.engine.flaps` leaves that to chan
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -77,6 +78,17 @@ class Cluster:
 
     def list_healthy(self) -> list[str]:
         return sorted(self.mesh.places.keys() - {LOOSE})
+
+    def list_stored_on_healthy_hosts(self) -> set[int]:
+        """Return the keys of which those hosts have an entry, in any state."""
+        return {
+            key
+            for host in self.list_healthy()
+            for key in KEYS
+            if self.store(host).get_any_state(
+                full_key(b"c\0", key)[0], self.engine(host).context.now
+            )
+        }
 
     def wait(self, is_reached, every: float = 0.002) -> None:
         self.simulator.advance_until(is_reached, within=60.0, every=every)
@@ -519,6 +531,33 @@ def test_the_other_side_of_a_merge_does_not_answer_as_a_backup(world):
 
 
 # --- merges that the flapping host breaks off --------------------------------------
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("has_deleted", [False, True])
+def test_a_read_does_not_guess_from_the_half_of_a_merge(world, has_deleted):
+    """The healthy hosts have the same entries either way, so only a miss is safe."""
+    cluster = Cluster(world, LOOSE, HEALTHY, THIRD)
+    keys = [key for key in KEYS if cluster.store(LOOSE).holds(hash_key(key))]
+    cluster.cut()
+    cluster.await_takeover()
+    if has_deleted:
+        call(cluster.mesh, LOOSE, "adelete_many", keys)
+    entries = Hold(cluster, StreamOpened, *ENTRIES, to=LOOSE)
+    cluster.heal()
+    loose = cluster.store(LOOSE).shared
+    states = partial(map, loose.get_state, [*map(find_partition, keys)])
+    cluster.wait(lambda: {State.ARRIVING} == {*states()})
+    cluster.cut()
+
+    assert {*keys} <= cluster.list_stored_on_healthy_hosts()
+    assert {} == call(cluster.mesh, HEALTHY, "aget_many", keys)
+
+    entries.release()
+    cluster.heal()
+    settle(cluster.mesh)
+    found = call(cluster.mesh, HEALTHY, "aget_many", keys)
+    assert found == dict.fromkeys([] if has_deleted else keys, "old")
 
 
 def break_off_merge(cluster: Cluster) -> dict:
