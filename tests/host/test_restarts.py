@@ -392,6 +392,45 @@ def test_a_host_that_has_handed_over_waits_for_the_taker(
             assert SESSIONS == found.result()
 
 
+def test_an_observer_with_seeds_keeps_no_store_open_through_a_restart(
+    machine, free_port
+):
+    seed = f"127.0.0.1:{free_port()}"
+    settings = LAN | {"seeds": seed, "outage_timeout": 0.2}
+    with machine.node(**settings, bind=seed) as worker:
+        worker.wait_ready().cache("sessions").set_many(SESSIONS)
+        observer = machine.node(**settings, bind="127.0.0.1:0", observer=True).start()
+        assert SESSIONS == observer.wait_ready(1).cache("sessions").get_many(SESSIONS)
+        facts = worker.reports()[observer.me.node_id]["environment"]
+
+    with observer, machine.node(**settings, bind=seed) as worker:
+        assert worker.me.store != observer.me.store
+        assert SESSIONS == worker.wait_ready().cache("sessions").get_many(SESSIONS)
+        assert not facts["private_fallback"]
+
+
+@pytest.mark.release
+def test_an_observer_with_seeds_delivers_what_its_stopped_host_has_missed(
+    machine, free_port, until
+):
+    seed = f"127.0.0.1:{free_port()}"
+    settings = LAN | {"seeds": seed, "outage_timeout": 0.2, "request_timeout": 0.3}
+    with machine.node(**settings, bind=seed) as worker:
+        for key in "deleted", "tagged", "kept":
+            worker.wait_ready().cache("prices").set(key, "old", tags=[key])
+        observer = machine.node(**settings, bind="127.0.0.1:0", observer=True)
+        prices = observer.wait_ready(1).cache("prices")
+
+    with observer:
+        with pytest.raises(PeerUnavailable):
+            prices.delete("deleted")
+        with pytest.raises(PeerUnavailable):
+            prices.invalidate_tags("tagged")
+        with machine.node(**settings, bind=seed) as worker:
+            read = worker.wait_ready().cache("prices").get_many
+            until(lambda: {"kept": "old"} == read(["deleted", "tagged", "kept"]), 20)
+
+
 def test_a_server_with_another_secret_discards_before_its_first_write(machine):
     """Other hosts may take the writes, and it may be killed after its own first."""
     machine.populate(secret="a" * 20)

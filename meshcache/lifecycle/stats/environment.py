@@ -43,7 +43,7 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
         "release": release,
         "replicas": config.replicas,
         "zone": config.zone,
-        "private_fallback": wants_shared and store is None,
+        "private_fallback": wants_shared and store is None and not config.observer,
         "capacity": capacity,
         "max_bytes": 0 if isinstance(size, DefaultSize) or config.observer else size,
         "tags": list_requested_tags(store),
