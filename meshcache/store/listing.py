@@ -17,7 +17,8 @@ from meshcache.hashing import PARTITION_SHIFT, key_hash, strip_variant
 from meshcache.patterns import compile_glob, find_literal_part
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
-from meshcache.store.layout import BACKUP_BIT, UNIT, WAYS
+from meshcache.store.index import Index
+from meshcache.store.layout import BACKUP_BIT, UNIT, WAYS, Layout
 from meshcache.store.record import FIXED, FIXED_BYTES
 from meshcache.store.store import Store, StoreSteps
 
@@ -125,10 +126,10 @@ def list_keys(
 
     def select() -> None:
         nonlocal position, keys, keys_left, slots_left
-        memory, entries = _open_segment(store, number)
-        step = Scan(entries.words, shift, now)
-        slot, used = step.decode(position) or 0, entries.index.count_sets() * WAYS
-        whole, layout = memoryview(memory), entries.layout
+        header, memory = store.headers[number], _get_memory(store, number)
+        step = Scan(header, shift, now)
+        slot, used = step.decode(position) or 0, Index(memory).count_sets() * WAYS
+        whole, layout = memoryview(memory), Layout.of(header)
         slots = whole[layout.index_at :][8 * slot : 8 * min(slot + slots_left, used)]
         units = whole[layout.units_at : layout.total]
         end, keys = select_keys(slots, units, start, keys_left, now, parts)
@@ -136,7 +137,7 @@ def list_keys(
         keys_left, slots_left = keys_left - len(keys), slots_left - end
 
     def add_served() -> None:
-        _, entries = _open_segment(store, number)
+        entries = Entries(store.shared, _get_memory(store, number))
         for key, hashed in zip(keys, map(key_hash, keys), strict=True):
             if _lists(store, hashed, unfed) and entries.live_version(key, hashed, now):
                 found.append(key)
@@ -162,7 +163,7 @@ def _lists(store: Store, hashed: int, unfed: bytes) -> bool:
     return not is_copy or bool(unfed and unfed[partition])
 
 
-def _open_segment(store: Store, number: int) -> tuple[mmap, Entries]:
+def _get_memory(store: Store, number: int) -> mmap:
     memory = store.headers[number].obj
     assert isinstance(memory, mmap)
-    return memory, Entries(store.shared, memory)
+    return memory
