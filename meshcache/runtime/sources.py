@@ -37,7 +37,7 @@ _functions: Final[dict[int, str]] = {}
 
 
 def remember_tables(tables: Mapping[int, str]) -> None:
-    """Record the table of each tag."""
+    """Record the table of each tag, or of the `shared` bits of a family of tags."""
     if len(_tables) >= MAX_NAMES:
         _tables.clear()
     _tables.update(tables)
@@ -51,7 +51,7 @@ def remember_function(region: str) -> None:
 
 def find_source(tag: int) -> Source | None:
     """Return the table or function of a tag; None for any other tag."""
-    if (table := _tables.get(tag)) is not None:
+    if (table := _tables.get(tag) or _tables.get(get_shared_bits(tag))) is not None:
         return Source(Kind.TABLE, table)
     if (function := _functions.get(get_shared_bits(tag))) is not None:
         return Source(Kind.CALL, function)

@@ -17,6 +17,11 @@ from typing import Final, NamedTuple, final
 from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.forks import call_after_fork
 from meshcache.integrations.orm.keys import watch_keys
+from meshcache.integrations.orm.narrowing.patterns import (
+    EVERY_PATTERN,
+    find_row_family,
+    usage,
+)
 from meshcache.integrations.orm.tables import (
     ANY_FUNCTION,
     Reading,
@@ -128,9 +133,26 @@ class TableReader:
         self.links: list[Callable[[], Iterable[tuple[str, str]]]] = []
         self.models: list[Callable[[], Iterable[str]]] = []
         self.is_followed = True
+        self._by_rows = False
         node_preparations[region.node_source] = self.source.complete_once
         _unprepared.add(self)
         watch_keys(self.source)
+
+    @property
+    def by_rows(self) -> bool:
+        """Whether its queries count for rows and columns; see `narrowing.patterns`."""
+        return self._by_rows
+
+    @by_rows.setter
+    def by_rows(self, value: bool) -> None:
+        self._by_rows = value
+        usage.is_on |= value
+
+    def lists(self, table: str) -> bool:
+        """Return whether it lists *table*, or an end of that many-to-many table."""
+        if any(table in listing() for listing in self.listings):
+            return True
+        return any(table == link for each in self.links for link, _ in each())
 
     def list_models(self) -> list[str]:
         """See `Reader`."""
@@ -219,6 +241,22 @@ class TableReader:
         """Return whether `record` would accept rows of *tables* from *snapshot*."""
         witnesses = [_find_witness(self._describe(t), load, snapshot) for t in tables]
         return _is_current(self.source, witnesses, load, snapshot)
+
+    def record_patterns(
+        self, load: ActiveLoad, patterns: Collection[Reading], snapshot: Snapshot | None
+    ) -> Steps[None] | None:
+        """Do `record` for the patterns of a query. The caller adds their own tags."""
+        tables = {each.table for each in patterns}
+        readings = [*patterns, *(Reading(t, EVERY_PATTERN, Use.ROWS) for t in tables)]
+        for table in tables:
+            load.tag_hashes.add(make_tag(table, Use.ROWS))
+            load.tag_hashes.add(find_row_family(table).whole)
+        if snapshot is not None:
+            if snapshot.serial < load.serial:
+                readings += [Reading(t, ANY_FUNCTION, Use.SNAPSHOT) for t in tables]
+            if not _is_current(self.source, readings, load, snapshot):
+                load.keep_private(OLD_ROWS)
+        return self._require(load, (), [], readings)
 
     def _require(
         self,

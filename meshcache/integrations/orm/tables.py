@@ -25,7 +25,7 @@ import json
 import os
 import secrets
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from functools import lru_cache
@@ -37,6 +37,14 @@ from meshcache.codec.envelope import EVERY_TABLE, tag_hash
 from meshcache.config.config import disabled
 from meshcache.errors import ConfigError, MeshCacheError, PeerUnavailable
 from meshcache.host.missed import TABLES_MARK
+from meshcache.integrations.orm.narrowing.patterns import (
+    PATTERN_MARK,
+    Pattern,
+    decode_pattern,
+    find_row_family,
+    usage,
+)
+from meshcache.integrations.orm.narrowing.writes import RowWrite, list_row_tags
 from meshcache.lifecycle import default
 from meshcache.lifecycle.lifecycle import Lifecycle, NodeState
 from meshcache.lifecycle.stores import record_missed_writes
@@ -68,6 +76,8 @@ def make_tag(table: str, purpose: str) -> int:
     return tag_hash("\0tables", f"{table}\0{purpose}")
 
 
+ALTERED: Final = " (altered)"
+"""After a table's name, it is the event of a change of its columns."""
 ANY_FUNCTION: Final = "*"
 """Stands for all functions with `depends_on` whose names no writer needs."""
 
@@ -79,7 +89,8 @@ class Use(StrEnum):
     """Any write ends its results. All such functions share one tag."""
     ROWS = "rows"
     """It has `arguments` for the table, and a tag of its own. A writer that has
-    imported the function spares that tag, and invalidates the calls for its rows."""
+    imported the function spares that tag, and invalidates the calls for its rows.
+    The patterns of `rows=True` count as such functions; see `narrowing.patterns`."""
     SNAPSHOT = "snapshot"
     """It has read from a snapshot, and has no tag that each write invalidates. No
     result has this one: its mark tells a load that its snapshot is old."""
@@ -105,7 +116,9 @@ class Record:
     Attributes:
         life: tells it from the records that were lost.
         changes: a random name for each change whose results it accounts for.
-        by_table: its readings.
+        by_table: its readings, apart from the patterns.
+        patterns: those of each table; None for one of a later release.
+        pattern_chars: the size of their names.
         functions: those that have any reading.
     """
 
@@ -124,11 +137,20 @@ class Record:
         self.tags: Final = frozenset(each.tag for each in self.readings)
         self.functions: Final = frozenset(each.function for each in self.readings)
         self.by_table: Final[dict[str, list[Reading]]] = {}
+        self.patterns: Final[dict[str, list[Pattern | None]]] = {}
+        self.pattern_chars = 0
         for each in self.readings:
-            self.by_table.setdefault(each.table, []).append(each)
+            if each.function.startswith(PATTERN_MARK):
+                pattern = decode_pattern(each.function)
+                self.patterns.setdefault(each.table, []).append(pattern)
+                self.pattern_chars += len(each.function)
+                usage.is_on = True
+            else:
+                self.by_table.setdefault(each.table, []).append(each)
         remember_tables(
             {each.tag: each.table for each in self.readings}
             | {make_tag(table, Use.ROWS): table for table in self.by_table}
+            | {find_row_family(table).shared: table for table in self.patterns}
             | {EVERY_TABLE: ANY_TABLE}
         )
 
@@ -474,6 +496,7 @@ class TableWrite:
         source: the node's record.
         runtime: the node.
         tables: each has the functions whose calls the writer invalidates by itself.
+        row_writes: for the tables of which it has kept every write.
 
     Attributes:
         tags: to invalidate. Until `consult` has found the record, they are all those
@@ -486,10 +509,12 @@ class TableWrite:
         source: TableRecord,
         runtime: Runtime | None,
         tables: Mapping[str, Collection[str]],
+        row_writes: Mapping[str, Sequence[RowWrite]] | None = None,
     ) -> None:
         self._source = source
         self._runtime = runtime
         self._tables = tables
+        self._row_writes = row_writes or {}
         self.tags = {make_tag(table, use) for table in tables for use in Use}
         self.record: Record | None = None
 
@@ -512,6 +537,10 @@ class TableWrite:
         for table in self._tables:
             if table in record.by_table or (table == ANY_TABLE and record.readings):
                 runtime.dependencies.count_invalidation(table)
+        yield from self._select_tags(runtime, record)
+
+    def _select_tags(self, runtime: Runtime, record: Record) -> Steps[None]:
+        source = self._source
         due = [
             reading
             for table, spared in self._tables.items()
@@ -521,6 +550,8 @@ class TableWrite:
         self.tags = {each.tag for each in due if each.use is not Use.SNAPSHOT}
         if ANY_TABLE in self._tables and record.readings:
             self.tags.add(EVERY_TABLE)
+        if record.patterns:
+            self._narrow_to_rows(record)
         # A load looks for these marks on its own host, so all hosts must have them
         # before any call is invalidated.
         if first := [each for each in due if each.use is Use.SNAPSHOT]:
@@ -528,3 +559,16 @@ class TableWrite:
             waits = any(each.function for each in first)
             sender = source.sender if waits else source.region
             yield from invalidate_hashes(sender, runtime, {each.tag for each in first})
+
+    def _narrow_to_rows(self, record: Record) -> None:
+        for table in self._tables:
+            if patterns := record.patterns.get(table):
+                self.tags.discard(make_tag(table, Use.ROWS))
+                self.tags |= list_row_tags(table, patterns, self._row_writes.get(table))
+            elif (
+                table.endswith(ALTERED)
+                and table.removesuffix(ALTERED) in record.patterns
+            ):
+                self.tags.add(
+                    EVERY_TABLE
+                )  # Every process then reads its columns again.

@@ -157,6 +157,105 @@ CATALOG_QUERIES: Final = {
     "sqlite": _SQLITE,
 }
 
+_POSTGRESQL_COLUMNS: Final = """
+WITH relation AS (
+    SELECT c.oid, c.relname::text AS name, c.relnamespace,
+        c.relkind = 'r' AND NOT (c.relhasrules OR c.relrowsecurity)
+        AND c.oid NOT IN (
+            SELECT tgrelid FROM pg_catalog.pg_trigger WHERE NOT tgisinternal
+            UNION SELECT inhrelid FROM pg_catalog.pg_inherits
+            UNION SELECT inhparent FROM pg_catalog.pg_inherits
+        ) AS is_plain
+    FROM pg_catalog.pg_class c
+    WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
+        AND c.relpersistence <> 't'
+), foreign_key AS (
+    SELECT DISTINCT ON (k.conrelid, k.conkey)
+        k.conrelid, k.conkey, p.relname::text AS parent, a.attname::text AS target
+    FROM pg_catalog.pg_constraint k
+    JOIN pg_catalog.pg_class p ON p.oid = k.confrelid
+    JOIN pg_catalog.pg_attribute a ON a.attrelid = p.oid AND a.attnum = k.confkey[1]
+    WHERE k.contype = 'f' AND k.convalidated AND cardinality(k.conkey) = 1
+    ORDER BY 1, 2, 3, 4
+)
+SELECT name, '' AS field, 'opaque' AS kind, '' AS is_primary, '' AS parent, '' AS target
+FROM relation WHERE NOT is_plain
+UNION SELECT r.name, a.attname::text,
+    CASE WHEN a.attgenerated <> '' THEN 'derived'
+    WHEN a.atttypid IN (16, 20, 21, 23) THEN 'integer'
+    WHEN a.atttypid = 2950 THEN 'uuid'
+    WHEN a.atttypid IN (25, 1042, 1043) AND l.collisdeterministic THEN 'text' END,
+    k.contype::text, f.parent, f.target
+FROM relation r
+JOIN pg_catalog.pg_attribute a
+    ON a.attrelid = r.oid AND a.attnum > 0 AND NOT a.attisdropped
+LEFT JOIN pg_catalog.pg_collation l ON l.oid = a.attcollation
+LEFT JOIN pg_catalog.pg_constraint k
+    ON k.conrelid = r.oid AND k.contype = 'p' AND k.conkey = ARRAY[a.attnum]
+LEFT JOIN foreign_key f ON f.conrelid = r.oid AND f.conkey = ARRAY[a.attnum]
+WHERE r.is_plain
+"""
+
+# Without a strict mode, the server changes a value that does not fit into its column.
+_MYSQL_COLUMNS: Final = """
+SELECT c.TABLE_NAME AS name, c.COLUMN_NAME AS field,
+    CASE WHEN c.EXTRA REGEXP 'on update|(virtual|stored) generated' THEN 'derived'
+    WHEN @@sql_mode NOT REGEXP 'STRICT' THEN ''
+    WHEN c.EXTRA REGEXP 'auto_increment' AND p.field IS NULL THEN ''
+    WHEN c.DATA_TYPE REGEXP '^(tiny|small|medium|big)?int$' THEN 'integer'
+    WHEN c.DATA_TYPE = 'uuid' THEN 'uuid'
+    WHEN c.DATA_TYPE IN ('char', 'varchar') AND c.COLLATION_NAME REGEXP
+        '^latin1_swedish_ci$|^(ascii|latin1|utf8[mb34]*)_(0900_|uca1400_)?(nopad_)?\
+(bin|general_ci|unicode_ci|unicode_520_ci|a[is]_c[is])$' THEN 'collated' END AS kind,
+    p.field AS is_primary, f.parent, f.target
+FROM information_schema.COLUMNS c
+LEFT JOIN (
+    SELECT TABLE_NAME AS name, MIN(COLUMN_NAME) AS field
+    FROM information_schema.KEY_COLUMN_USAGE
+    WHERE TABLE_SCHEMA = DATABASE() AND CONSTRAINT_NAME = 'PRIMARY'
+    GROUP BY TABLE_NAME HAVING COUNT(*) = 1
+) p ON p.name = c.TABLE_NAME AND p.field = c.COLUMN_NAME
+LEFT JOIN (
+    SELECT TABLE_NAME AS name, MIN(COLUMN_NAME) AS field,
+        MIN(REFERENCED_TABLE_NAME) AS parent, MIN(REFERENCED_COLUMN_NAME) AS target
+    FROM information_schema.KEY_COLUMN_USAGE
+    WHERE TABLE_SCHEMA = DATABASE() AND REFERENCED_TABLE_SCHEMA = DATABASE()
+    GROUP BY TABLE_NAME, CONSTRAINT_NAME HAVING COUNT(*) = 1
+) f ON f.name = c.TABLE_NAME AND f.field = c.COLUMN_NAME AND @@foreign_key_checks
+WHERE c.TABLE_SCHEMA = DATABASE()
+UNION ALL SELECT TABLE_NAME, '', 'opaque', '', '', '' FROM information_schema.TABLES
+WHERE TABLE_SCHEMA = DATABASE()
+    AND NOT (TABLE_TYPE = 'BASE TABLE' AND ENGINE = 'InnoDB')
+UNION ALL SELECT EVENT_OBJECT_TABLE, '', 'opaque', '', '', ''
+FROM information_schema.TRIGGERS WHERE EVENT_OBJECT_SCHEMA = DATABASE()
+"""
+
+_SQLITE_COLUMNS: Final = """
+SELECT m.name, c.name AS field,
+    CASE WHEN c.hidden THEN 'derived'
+    WHEN c.type LIKE '%int%' OR c.type IN ('bool', 'BOOL', 'BOOLEAN') THEN 'integer'
+    WHEN (c.type LIKE '%char%' OR c.type LIKE '%text%') AND m.sql NOT LIKE '%collate%'
+    THEN 'text' END AS kind,
+    nullif(c.pk AND (SELECT max(pk) FROM pragma_table_info(m.name)) = 1, 0)
+        AS is_primary,
+    k."table" AS parent, k."to" AS target
+FROM sqlite_master m JOIN pragma_table_xinfo(m.name) c
+LEFT JOIN pragma_foreign_key_list(m.name) k
+    ON k."from" = c.name AND (SELECT foreign_keys FROM pragma_foreign_keys)
+    AND (SELECT count(*) FROM pragma_foreign_key_list(m.name) WHERE id = k.id) = 1
+WHERE m.type = 'table' AND m.rootpage
+UNION ALL SELECT tbl_name, '', 'opaque', '', '', '' FROM sqlite_master
+WHERE type IN ('trigger', 'view') OR sql LIKE '%conflict%replace%'
+"""
+
+COLUMN_QUERIES: Final = {
+    "postgresql": _POSTGRESQL_COLUMNS,
+    "mysql": _MYSQL_COLUMNS,
+    "mariadb": _MYSQL_COLUMNS,
+    "sqlite": _SQLITE_COLUMNS,
+}
+"""Each row is a `layouts.ColumnFact`. Only a project with `rows=True` asks."""
+
 _MYSQL_ISOLATION: Final = (
     "SHOW SESSION VARIABLES "
     "WHERE Variable_name IN ('tx_isolation', 'transaction_isolation')"

@@ -18,6 +18,7 @@ from meshcache.integrations.orm.changes import (
     may_wait_for_rows,
     record_tables,
 )
+from meshcache.integrations.orm.choices import choose_reads, name_patterns
 from meshcache.integrations.orm.databases.connections import ConnectionState
 from meshcache.integrations.orm.databases.dialects import CATALOG_QUERIES
 from meshcache.integrations.orm.databases.replicas import (
@@ -28,6 +29,8 @@ from meshcache.integrations.orm.databases.replicas import (
 from meshcache.integrations.orm.databases.servers import catalogs
 from meshcache.integrations.orm.dependencies import Schema
 from meshcache.integrations.orm.invalidations import BatchedWrite
+from meshcache.integrations.orm.narrowing.plans import plan_query
+from meshcache.integrations.orm.narrowing.queries import RowRead, Rows
 from meshcache.integrations.orm.readers import (
     Snapshot,
     TableReader,
@@ -39,6 +42,7 @@ from meshcache.integrations.orm.sql.keywords import is_built_in
 from meshcache.integrations.orm.sql.reads import Reads
 from meshcache.integrations.orm.sql.statements import Effect, Statement, parse_reads
 from meshcache.integrations.orm.sql.tokens import MYSQL
+from meshcache.integrations.orm.sql.trees import UNKNOWN
 from meshcache.logs import Logger
 from meshcache.operations.invalidations import invalidate_hashes
 from meshcache.operations.loads.row_locks import report_row_locks
@@ -70,6 +74,7 @@ class Query:
         is_in_transaction: whether it is not committed by itself.
         keeps_snapshot: returns whether the transaction goes on seeing the rows of its
             first query.
+        parameters: given only by a caller that will call `record_rows`.
     """
 
     text: str
@@ -78,7 +83,10 @@ class Query:
     transaction: Transaction
     is_in_transaction: bool
     keeps_snapshot: Callable[[], bool]
+    parameters: object = UNKNOWN
     _names: set[str] = field(default_factory=set)
+    _row_reads: list[RowRead] = field(default_factory=list)
+    _load: ActiveLoad | None = None
 
     def record(self, schema: Schema) -> Iterator[BatchedWrite]:
         """Yield the writes that must precede it. Run each before you take the next."""
@@ -86,9 +94,12 @@ class Query:
         reads = parse_reads(self.text, dialect)
         if may_wait_for_rows(self.statement, dialect):
             report_row_locks()
-        yield from self._add_names(reads.tables)
         found = find_reading_load()
-        if found is not None and (runtime := found[1].attach()) is not None:
+        runtime = None if found is None else found[1].attach()
+        if found is not None and runtime is not None and found[1].by_rows:
+            yield from self._add_patterns(reads, *found, runtime)
+        yield from self._add_names(reads.tables)
+        if found is not None and runtime is not None:
             yield from self._add_sources(reads, *found, runtime)
         transaction = self.transaction
         further = self._names - reads.tables
@@ -102,7 +113,7 @@ class Query:
         return snapshot if snapshot is not None and self.keeps_snapshot() else None
 
     def _add_names(self, names: Collection[str]) -> Iterator[BatchedWrite]:
-        if new := {*names} - self._names:
+        if new := {*names} - self._names - {each.table for each in self._row_reads}:
             self._names |= new
             snapshot = self._find_snapshot()
             if (write := record_tables(new, snapshot, always_checks=True)) is not None:
@@ -139,6 +150,50 @@ class Query:
         if self.is_in_transaction and self.transaction.snapshot is None:
             self.transaction.snapshot = take_snapshot()
 
+    # --- rows --------------------------------------------------------------------
+
+    def _add_patterns(
+        self, reads: Reads, load: ActiveLoad, reader: TableReader, runtime: Runtime
+    ) -> Iterator[BatchedWrite]:
+        dialect = self.connection.driver.dialect
+        is_plain = self.statement.effect is Effect.READ and reads.is_complete
+        if not is_plain or self.parameters is UNKNOWN or dialect not in CATALOG_QUERIES:
+            return
+        if load.private or reads.tables <= load.tables:
+            return
+        yield from self._renew_catalog(load, reader, runtime)
+        database = self.connection.database
+        plan = database.layouts and plan_query(self.text, dialect, database.layouts)
+        if not plan or plan.tables != reads.tables:
+            return
+        # A view or a function in the query may read any row of a table.
+        others = reads._replace(tables=frozenset(plan.whole))
+        whole = plan.whole | database.catalog.find_sources(others).names | load.tables
+        self._row_reads = choose_reads(plan, self.parameters, whole, reader)
+        if self._row_reads:
+            self._load = load
+            patterns = name_patterns(self._row_reads)
+            steps = reader.record_patterns(load, patterns, self._find_snapshot())
+            if steps is not None:
+                yield BatchedWrite(runtime, steps)
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether `record_rows` must follow it, even if it fails."""
+        return bool(self._row_reads)
+
+    @property
+    def needs_rows(self) -> bool:
+        """Whether `record_rows` should get the rows of its result."""
+        is_wanted = any(each.needs_rows for each in self._row_reads)
+        return is_wanted and self.connection.driver.can_ask()
+
+    def record_rows(self, rows: Rows) -> None:
+        """Give the load the tags of its rows. It has run, and returned these."""
+        if self._load is not None:
+            for read in self._row_reads:
+                self._load.inherit(read.list_tags(rows))
+
     # --- the catalog -------------------------------------------------------------
 
     def _renew_catalog(
@@ -148,7 +203,8 @@ class Query:
         database = self.connection.database
         current = self.transaction.snapshot
         is_outdated = database.is_outdated(runtime, current and current.serial)
-        if not is_outdated and not database.has_expired():
+        lacks_layouts = reader.by_rows and database.layouts is None
+        if not (is_outdated or lacks_layouts or database.has_expired()):
             return
         # After a read, SQLite refuses a write instead of waiting for another writer.
         is_early = driver.dialect == "sqlite" and self.statement.write is not None
@@ -161,9 +217,9 @@ class Query:
         if snapshot is not None:
             version = snapshot.nodes.get(reader.source, (None, 0))[1]
         self._prepare_own_query()
-        before = database.catalog
-        database.read_catalog(driver, runtime, version, snapshot and snapshot.serial)
-        if not is_outdated and database.catalog.differs_from(before):
+        serial = snapshot and snapshot.serial
+        has_changed = database.read_catalog(driver, runtime, version, serial)
+        if has_changed and not is_outdated:
             yield BatchedWrite(runtime, _invalidate_all(reader, runtime))
 
     # --- replicas ----------------------------------------------------------------
@@ -171,7 +227,7 @@ class Query:
     def _check_replica(
         self, load: ActiveLoad, reader: TableReader, runtime: Runtime
     ) -> Iterator[BatchedWrite]:
-        read = ReplicaRead.of(reader, self._names)
+        read = ReplicaRead.of(reader, self._names, name_patterns(self._row_reads))
         if not read.is_recorded(reader, runtime):
             yield BatchedWrite(runtime, read.record(reader, load, runtime))
         if read.is_current(self._find_position(), load, runtime):

@@ -22,7 +22,7 @@ from meshcache.integrations.orm.databases.dialects import (
 )
 from meshcache.integrations.orm.databases.drivers import Driver, QueryFailed
 from meshcache.integrations.orm.readers import TableReader
-from meshcache.integrations.orm.tables import Reading, Use
+from meshcache.integrations.orm.tables import ANY_FUNCTION, Reading, Use
 from meshcache.operations.invalidations import invalidate_hashes
 from meshcache.operations.readers import LAGGING_REPLICA
 from meshcache.operations.steps import Steps
@@ -102,13 +102,20 @@ class ReplicaRead(NamedTuple):
     starts: list[Reading]
 
     @classmethod
-    def of(cls, reader: TableReader, tables: Collection[str]) -> ReplicaRead:
-        """Return the read of *tables* by a function."""
+    def of(
+        cls, reader: TableReader, tables: Collection[str], patterns: Collection[Reading]
+    ) -> ReplicaRead:
+        """Return the read of *tables*, and of the *patterns* of others."""
         witnesses = [*map(reader.find_witness, tables)]
         starts = [
             Reading(f"{each.table} (replica, {each.use})", "", Use.SNAPSHOT)
             for each in witnesses
         ]
+        # A writer that has not found a pattern may mark the witness after our check.
+        for each in patterns:
+            witnesses.append(Reading(each.table, ANY_FUNCTION, Use.SNAPSHOT))
+            name = f"{each.table} (replica, {each.tag:x})"
+            starts.append(Reading(name, "", Use.SNAPSHOT))
         return cls(witnesses, starts)
 
     def is_recorded(self, reader: TableReader, runtime: Runtime) -> bool:

@@ -9,16 +9,21 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from functools import lru_cache
-from typing import Final, final
+from typing import Any, Final, final
 from weakref import WeakValueDictionary
 
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.integrations.orm.databases.catalog import Catalog
-from meshcache.integrations.orm.databases.dialects import CATALOG_QUERIES
+from meshcache.integrations.orm.databases.dialects import (
+    CATALOG_QUERIES,
+    COLUMN_QUERIES,
+)
 from meshcache.integrations.orm.databases.drivers import Driver, QueryFailed
 from meshcache.integrations.orm.databases.facts import build_catalog
 from meshcache.integrations.orm.databases.replicas import Position
+from meshcache.integrations.orm.narrowing.layouts import Layouts, build_layouts
+from meshcache.integrations.orm.narrowing.patterns import usage
 from meshcache.logs import Logger
 from meshcache.runtime.runtime import Runtime
 
@@ -39,10 +44,12 @@ class Database:
 
     Attributes:
         position: the last one that any connection to it has found, if it is a replica.
+        layouts: read with the catalog, once the project is known to use `rows=True`.
     """
 
     def __init__(self) -> None:
         self.catalog = Catalog()
+        self.layouts: Layouts | None = None
         self.position = Position()
         self._readings: dict[bytes, tuple[int, int | None]] = {}
         self._expires = 0.0
@@ -64,8 +71,13 @@ class Database:
 
     def read_catalog(
         self, driver: Driver, runtime: Runtime, version: int, snapshot: int | None
-    ) -> None:
-        """Read the catalog as of the *version* of a mark, or else keep the old one."""
+    ) -> bool:
+        """Read the catalog as of the *version* of a mark, or else keep the old one.
+
+        Return whether results that have gone by the old one may be wrong.
+        """
+        catalog = self.catalog
+        layouts = self.layouts
         self._expires = monotonic() + CATALOG_TTL  # Other threads need not read it too.
         try:
             rows = driver.ask(CATALOG_QUERIES[driver.dialect])
@@ -78,12 +90,16 @@ class Database:
                 str(error),
             )
         else:
-            facts = frozenset(tuple(map(_decode, row.values())) for row in rows)
-            self.catalog = build_catalog(facts, driver.dialect)
+            self.catalog = build_catalog(_decode_rows(rows), driver.dialect)
             catalogs[id(self.catalog)] = self.catalog
             self._warn_of_triggers()
+        if usage.is_on:
+            self.layouts = _read_layouts(driver)
         kept = [*self._readings.items()][-MAX_NODES:]
         self._readings = dict(kept) | {runtime.me.node_id: (version, snapshot)}
+        if layouts and self.layouts and self.layouts.outdates(layouts):
+            return True
+        return self.catalog.differs_from(catalog)
 
     def _warn_of_triggers(self) -> None:
         if names := self.catalog.list_unclear_triggers():
@@ -93,6 +109,23 @@ class Database:
                 "their SQL, and in MySQL grant the role TRIGGER: %s",
                 ", ".join(names),
             )
+
+
+def _read_layouts(driver: Driver) -> Layouts:
+    try:
+        return build_layouts(_decode_rows(driver.ask(COLUMN_QUERIES[driver.dialect])))
+    except QueryFailed as error:
+        _log.warn_once(
+            "cannot read the columns of a %s database (%s), so rows=True counts whole "
+            "tables; let the application's role read its catalog",
+            driver.dialect,
+            str(error),
+        )
+        return Layouts({})
+
+
+def _decode_rows(rows: list[dict[str, Any]]) -> frozenset[tuple[str, ...]]:
+    return frozenset(tuple(map(_decode, row.values())) for row in rows)
 
 
 def _decode(value: object) -> str:

@@ -29,11 +29,13 @@ from meshcache.integrations.orm.databases.connections import (
 from meshcache.integrations.orm.databases.drivers import Driver
 from meshcache.integrations.orm.databases.loads import Query
 from meshcache.integrations.orm.dependencies import iter_subclasses
-from meshcache.integrations.orm.django.cursors import finish_write
+from meshcache.integrations.orm.django.cursors import finish_write, run_query
 from meshcache.integrations.orm.django.routers import aliases
 from meshcache.integrations.orm.django.schema import get_schema
 from meshcache.integrations.orm.hooks import Hook, Method, install_hooks
 from meshcache.integrations.orm.invalidations import BatchedWrite
+from meshcache.integrations.orm.narrowing.patterns import usage
+from meshcache.integrations.orm.narrowing.writes import RowWrite, keep_writes
 from meshcache.integrations.orm.readers import UNKNOWN_SNAPSHOT, has_unprepared_records
 from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
@@ -45,6 +47,7 @@ from meshcache.integrations.orm.sql.statements import (
     parse_statement,
     render_sql,
 )
+from meshcache.integrations.orm.sql.trees import UNKNOWN
 from meshcache.operations.commits import track_writer
 from meshcache.runtime.loading.chain import get_load
 from meshcache.runtime.loading.held import ANY_TABLE
@@ -122,8 +125,10 @@ class Tracker:
                 sql = render_sql(sql, cursor)
         return self.state.resolve(sql, parse_statement(sql, self._connection.vendor))
 
-    def begin_statement(self, text: str, statement: Statement) -> None:
-        """Note a statement that is about to run."""
+    def begin_statement(
+        self, text: str, statement: Statement, parameters: object = UNKNOWN
+    ) -> Query | None:
+        """Note a statement that is about to run; return it as a load's query."""
         transaction = self.transaction
         effect = statement.effect
         is_open = self.is_in_transaction()
@@ -135,10 +140,13 @@ class Tracker:
         elif not self._connection.autocommit and statement.write is None:
             self._follow_test(text, effect)
         if effect is Effect.CONTROL or effect is Effect.ROLLBACK:
-            return
+            return None
+        query = None
         if get_load() is not None:
             keeps = self._keeps_snapshot
-            query = Query(text, statement, self.state, transaction, is_open, keeps)
+            query = Query(
+                text, statement, self.state, transaction, is_open, keeps, parameters
+            )
             _run_writes(query.record(get_schema()))
             self.report_replica()
         if statement.write and self._connection.autocommit and not self.has_begun:
@@ -147,6 +155,7 @@ class Tracker:
             if has_unprepared_records() and self._keeps_snapshot(may_ask=False):
                 _run_writes(list_preparations())
             transaction.note_query(effect, self._connection.vendor)
+        return query
 
     def report_replica(self) -> None:
         """Tell the routers' scopes if the server has said that it is a replica."""
@@ -183,16 +192,23 @@ class Tracker:
             self._savepoints[name] = set()
 
     def end_statement(
-        self, statement: Statement, count: int | None, *, has_failed: bool
+        self,
+        statement: Statement,
+        count: int | None,
+        row_writes: list[RowWrite] | None = None,
+        *,
+        has_failed: bool,
     ) -> None:
         """Note a statement that has run. It has changed *count* rows."""
-        self._record_write(statement, count)
+        self._record_write(statement, count, row_writes)
         if statement.boundaries:
             self._follow_boundaries(statement, has_failed=has_failed)
         if self.report is None:
             self.apply_if_committed()
 
-    def _record_write(self, statement: Statement, count: int | None) -> None:
+    def _record_write(
+        self, statement: Statement, count: int | None, row_writes: list[RowWrite] | None
+    ) -> None:
         if (write := statement.write or statement.calls) is None:
             return
         has_rows = self.report is not None and self.report.covers(write, count)
@@ -202,7 +218,9 @@ class Tracker:
         # A trigger may have changed rows, although none was counted.
         if count == 0 and (has_rows or write.tables.isdisjoint(schema.listed)):
             write = write._replace(tables=frozenset())
-        self.transaction.record_write(write, schema, has_rows=has_rows)
+        self.transaction.record_write(
+            write, schema, has_rows=has_rows, row_writes=row_writes
+        )
 
     def _follow_boundaries(self, statement: Statement, *, has_failed: bool) -> None:
         end = self.state.follow_boundaries(statement.boundaries)
@@ -215,7 +233,7 @@ class Tracker:
             # The text has gone on in another transaction.
             self.transaction.snapshot = UNKNOWN_SNAPSHOT
             self.transaction.record_statement(statement.effect)
-            self._record_write(statement, None)
+            self._record_write(statement, None, None)
 
     def _end_pipeline(self) -> None:
         """Note that psycopg has synchronized, which commits unless one has failed."""
@@ -315,13 +333,13 @@ def _wrap_execute(execute: Method) -> Method:
             type(sql) is str and parse_statement(sql, connection.vendor) is PLAIN_READ
         )
         if not is_read or get_load() is not None:
-            return follow_fully(cursor, sql, params, many, executor)
+            return _follow_fully(execute, cursor, sql, params, many, executor)
         tracker = get_tracker(connection)
         if connection.autocommit and not tracker.has_begun:
             return execute(cursor, sql, params, many, executor)
         transaction = tracker.transaction
         if transaction.snapshot is None:
-            return follow_fully(cursor, sql, params, many, executor)
+            return _follow_fully(execute, cursor, sql, params, many, executor)
         track_writer(transaction)
         try:
             return execute(cursor, sql, params, many, executor)
@@ -329,31 +347,42 @@ def _wrap_execute(execute: Method) -> Method:
             transaction.lose_writes()
             raise
 
-    def follow_fully(
-        cursor: Any, sql: Any, params: Any, many: Any, executor: Any
-    ) -> Any:
-        connection = cursor.db
-        tracker = get_tracker(connection)
-        text, statement = tracker.parse(sql, cursor.cursor)
-        write = statement.write
-        count = None
-        has_failed = True
-        with tracker.transaction:
-            tracker.begin_statement(text, statement)
-            try:
-                result = execute(cursor, sql, params, many, executor)
-                if write is not None and ";" not in text and not many:
-                    count = _count_rows(write, cursor.cursor)
-                result = finish_write(cursor, result) if write else result
-                has_failed = False
-            except BaseException as error:
-                tracker.transaction.record_failure(error)
-                raise
-            finally:
-                tracker.end_statement(statement, count, has_failed=has_failed)
-        return result
-
     return follow_statement
+
+
+def _follow_fully(  # noqa: PLR0917 - they are Django's
+    execute: Method, cursor: Any, sql: Any, params: Any, many: Any, executor: Any
+) -> Any:
+    connection = cursor.db
+    tracker = get_tracker(connection)
+    text, statement = tracker.parse(sql, cursor.cursor)
+    write = statement.write
+    count = row_writes = None
+    parameters = UNKNOWN
+    if usage.is_on and text is sql:
+        parameters = UNKNOWN if many else params
+        if write is not None:
+            runs = params if many else [params]
+            row_writes = keep_writes(text, connection.vendor, runs)
+    has_failed = True
+    with tracker.transaction:
+        query = tracker.begin_statement(text, statement, parameters)
+        try:
+            if query is not None and query.is_narrowed:
+                run = partial(execute, cursor, sql, params, many, executor)
+                result = run_query(cursor, query, run)
+            else:
+                result = execute(cursor, sql, params, many, executor)
+            if write is not None and ";" not in text and not many:
+                count = _count_rows(write, cursor.cursor)
+            result = finish_write(cursor, result) if write else result
+            has_failed = False
+        except BaseException as error:
+            tracker.transaction.record_failure(error)
+            raise
+        finally:
+            tracker.end_statement(statement, count, row_writes, has_failed=has_failed)
+    return result
 
 
 def _count_rows(write: WrittenTables, cursor: Any) -> int | None:

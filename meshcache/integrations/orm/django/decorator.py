@@ -22,7 +22,9 @@ from meshcache.operations.frameworks import follow_frameworks, unsupported
 F = TypeVar("F", bound=Invalidatable)
 
 
-def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[F], F]:
+def depends_on(
+    *models: type | str, rows: bool = False, arguments: ArgumentsOf = None
+) -> Callable[[F], F]:
     """Invalidate a function's results when a table that they have read is changed.
 
         @depends_on()
@@ -45,6 +47,8 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
         *models: model classes or "app.Model" labels, with their proxies, parents and
             children. List those that *arguments* is for, and those that the function's
             own queries do not show.
+        rows: whether a result depends only on the rows and columns that its queries can
+            return, instead of their whole tables. Listed models still count as a whole.
         arguments: maps a row to the arguments of the calls that depend on it, and is
             applied to the old and the new row. Leave out ignored ones, and optional
             ones that may have any value. It narrows `save`, `delete`, and an `update`
@@ -65,7 +69,7 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
         follow_frameworks()
         if "orm.django.install" in unsupported:
             dependency.store_nothing()
-        dependency.record_tables(get_schema)
+        dependency.record_tables(get_schema, rows=rows)
         dependencies.append(dependency)
         for model in models:
             if isinstance(model, str):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
@@ -16,6 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, util
 from sqlalchemy.engine.cursor import (
+    BufferedRowCursorFetchStrategy,
     CursorFetchStrategy,
     FullyBufferedCursorFetchStrategy,
 )
@@ -33,6 +35,8 @@ from meshcache.integrations.orm.databases.drivers import Driver
 from meshcache.integrations.orm.databases.loads import Query, list_known_sources
 from meshcache.integrations.orm.hooks import Hook, Method
 from meshcache.integrations.orm.invalidations import BatchedWrite
+from meshcache.integrations.orm.narrowing.patterns import usage
+from meshcache.integrations.orm.narrowing.writes import RowWrite, keep_writes
 from meshcache.integrations.orm.readers import (
     UNKNOWN_SNAPSHOT,
     Snapshot,
@@ -40,6 +44,7 @@ from meshcache.integrations.orm.readers import (
     has_unprepared_records,
     take_snapshot,
 )
+from meshcache.integrations.orm.sql.edits import MAX_ROWS
 from meshcache.integrations.orm.sql.statements import (
     PLAIN_READ,
     Boundary,
@@ -181,9 +186,11 @@ def _wrap_execute(execute: Method) -> Method:
                 transaction.snapshot = take_snapshot()
         else:
             sql, statement = _get_state(connection).resolve(sql, statement)
-            is_single = _begin_statement(connection, context, sql, statement)
+            is_single, query = _begin_statement(connection, context, sql, statement)
+            if query is not None and query.is_narrowed:
+                run = partial(_run_query, run, query)
             if is_single and (write := statement.write or statement.calls):
-                run = partial(_commit_statement, run, write, connection)
+                run = partial(_commit_statement, run, write, connection, context)
             if statement.boundaries:
                 return _cross_boundaries(run, statement, connection)
         try:
@@ -195,8 +202,40 @@ def _wrap_execute(execute: Method) -> Method:
     return follow_statement
 
 
+def _run_query(run: Callable[[], Any], query: Query) -> Any:
+    """Run a query that `is_narrowed`, and record its rows."""
+    rows = None
+    try:
+        result = run()
+        if query.needs_rows and type(result.cursor_strategy) is CursorFetchStrategy:
+            first = _fetch_first_rows(result)
+            rows = first if len(first) <= MAX_ROWS else None
+        return result
+    finally:
+        query.record_rows(rows)
+
+
+def _fetch_first_rows(result: Any) -> Any:
+    """Return up to one more than `MAX_ROWS`, which *result* will still give."""
+    try:
+        rows = result.cursor.fetchmany(MAX_ROWS + 1)
+    except BaseException as error:
+        result.cursor_strategy.handle_exception(result, result.cursor, error)
+        raise
+    result.cursor_strategy = BufferedRowCursorFetchStrategy(
+        result.cursor, {}, initial_buffer=deque(rows)
+    )
+    return rows
+
+
+def _keep_writes(context: Any) -> list[RowWrite] | None:
+    if not usage.is_on or not isinstance(context.statement, str):
+        return None
+    return keep_writes(context.statement, context.dialect.name, context.parameters)
+
+
 def _commit_statement(
-    run: Callable[[], Any], write: WrittenTables, connection: Connection
+    run: Callable[[], Any], write: WrittenTables, connection: Connection, context: Any
 ) -> Any:
     """Run a write that commits by itself, and then invalidate even if it failed."""
     single = Transaction()
@@ -205,7 +244,7 @@ def _commit_statement(
     with single:
         for each in single.prepare_statement(write, get_schema()):
             run_write(each)
-        single.record_write(write, get_schema())
+        single.record_write(write, get_schema(), row_writes=_keep_writes(context))
         try:
             result = run()
             if driver.dialect == "sqlite":
@@ -237,8 +276,11 @@ def _render(sql: Any, cursor: Any) -> str:
 
 def _begin_statement(
     connection: Connection, context: Any, sql: str, statement: Statement
-) -> bool:
-    """Note a statement that is about to run; return whether it commits by itself."""
+) -> tuple[bool, Query | None]:
+    """Note a statement that is about to run.
+
+    Return whether it commits by itself, and what it is to the running load.
+    """
     transaction = open_transaction(connection)
     effect = statement.effect
     write = statement.write or statement.calls
@@ -248,11 +290,14 @@ def _begin_statement(
         for each in prepare_boundaries(statement.boundaries, transaction):
             run_write(each)
     if effect is Effect.CONTROL or effect is Effect.ROLLBACK:
-        return is_single
+        return is_single, None
+    query = None
     if get_load() is not None:
         keeps = partial(_keeps_snapshot, connection, transaction)
         state = _get_state(connection)
         query = Query(sql, statement, state, transaction, not is_single, keeps)
+        if sql is context.statement and len(context.parameters) == 1:
+            query.parameters = context.parameters[0]
         for each in query.record(get_schema()):
             run_write(each)
         for check in session_checks:
@@ -262,8 +307,10 @@ def _begin_statement(
         transaction.note_query(effect, connection.dialect.name)
     if write is not None and not is_single:
         has_rows = _has_rows(connection, context, write)
-        transaction.record_write(write, get_schema(), has_rows=has_rows)
-    return is_single
+        transaction.record_write(
+            write, get_schema(), has_rows=has_rows, row_writes=_keep_writes(context)
+        )
+    return is_single, query
 
 
 def _cross_boundaries(

@@ -19,7 +19,11 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
 from meshcache.codec.envelope import EVERY_TABLE
-from meshcache.integrations.orm.changes import Transaction, list_preparations
+from meshcache.integrations.orm.changes import (
+    Transaction,
+    list_preparations,
+    list_table_tags,
+)
 from meshcache.integrations.orm.hooks import Hook, Method, call_after, install_hooks
 from meshcache.integrations.orm.readers import (
     UNKNOWN_SNAPSHOT,
@@ -42,7 +46,7 @@ from meshcache.integrations.orm.sqlalchemy.schema import (
     list_related_tables,
     list_tables,
 )
-from meshcache.integrations.orm.tables import Use, make_tag, records
+from meshcache.integrations.orm.tables import records
 from meshcache.operations.commits import Repeat, Repeats, iter_writers, track_writer
 from meshcache.runtime.loading.chain import (
     ActiveLoad,
@@ -209,7 +213,9 @@ class SessionState:
 
     def record_lookup(self, tables: Collection[str]) -> None:
         """Do `record_read` for a read that may need no query."""
-        record_load(tables, None)
+        # By rows, the query that has loaded the object counts, or else `record_read`.
+        if (found := find_reading_load()) is None or not found[1].by_rows:
+            record_load(tables, None)
         self.record_read(tables)
         for transaction in self._iter_transactions():
             transaction.record_read(tables)
@@ -282,7 +288,7 @@ class SessionState:
             yield EVERY_TABLE
             tables = {*schema.listed}
         for table in tables:
-            yield make_tag(table, Use.TABLE)
+            yield from list_table_tags(table)
             yield from (each.function.whole for each in schema.listed.get(table, ()))
 
     def defer(self, repeat: Repeat, items: Collection[Any] | None) -> None:

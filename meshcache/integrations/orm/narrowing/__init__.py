@@ -1,0 +1,1 @@
+"""Narrows what a result depends on from whole tables to rows, for `rows=True`."""
