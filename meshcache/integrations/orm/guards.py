@@ -25,6 +25,8 @@ MAX_TAGS: Final = 16_384
 
 _REFUSALS: Final = frozenset({"IntegrityError", "DataError", "ProgrammingError"})
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
+_MYSQL_LOCK_ERRORS: Final = 1020, 1205, 1213
+"""A changed row, a timeout and a deadlock. The first two depend on its settings."""
 
 
 def is_refusal(error: BaseException) -> bool:
@@ -36,9 +38,19 @@ def is_refusal(error: BaseException) -> bool:
         return True
     if state := getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None):
         return not state.startswith(("08", "57P"))  # Those end the connection.
-    is_mysql = type(cause).__module__.lower().startswith(("mysql", "pymysql"))
-    code = cause.args[0] if is_mysql and cause.args else None
-    return type(code) is int and code not in _MYSQL_CLIENT_ERRORS
+    code = _find_mysql_code(cause)
+    return code is not None and code not in _MYSQL_CLIENT_ERRORS
+
+
+def has_rolled_back(error: BaseException) -> bool:
+    """Return whether MySQL has ended a transaction for the locks of a statement."""
+    return _find_mysql_code(error.__cause__ or error) in _MYSQL_LOCK_ERRORS
+
+
+def _find_mysql_code(error: BaseException) -> int | None:
+    is_mysql = type(error).__module__.lower().startswith(("mysql", "pymysql"))
+    code = error.args[0] if is_mysql and error.args else None
+    return code if type(code) is int else None
 
 
 @lru_cache(maxsize=1024)

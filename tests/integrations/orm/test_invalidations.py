@@ -21,7 +21,7 @@ def commit(changes):
     """Commit a transaction that has changed these rows of each function, or all."""
     transaction = Transaction()
     for function, rows in changes.items():
-        calls = rows and [(row,) for row in rows]
+        calls = rows and [[(row,)] for row in rows]
         transaction.add(Dependency(function, (), None), calls)
     transaction.apply(committed=True)
 
@@ -86,8 +86,8 @@ def test_a_call_that_does_not_fit_its_function_invalidates_all_results(node):
     two(2)
     database[0] = "new"
     transaction = Transaction()
-    transaction.add(Dependency(one, (), None), [(7, "extra")])
-    transaction.add(Dependency(two, (), None), [(1,)])
+    transaction.add(Dependency(one, (), None), [[(7, "extra")]])
+    transaction.add(Dependency(two, (), None), [[(1,)]])
 
     transaction.apply(committed=True)
 

@@ -28,8 +28,9 @@ KINDS = "sqlite", pytest.param("postgresql", marks=pytest.mark.release), "mariad
 TABLES = (
     "CREATE TABLE farm (id int PRIMARY KEY, name varchar(20))",
     (
-        "CREATE TABLE leaf (id int PRIMARY KEY, farm_id int, name varchar(20), price int,"
-        " views int DEFAULT 0, FOREIGN KEY (farm_id) REFERENCES farm (id))"
+        "CREATE TABLE leaf (id int PRIMARY KEY, farm_id int, name varchar(20),"
+        " price int, views int DEFAULT 0,"
+        " FOREIGN KEY (farm_id) REFERENCES farm (id))"
     ),
     "INSERT INTO farm VALUES (1, 'north'), (2, 'south'), (3, 'west')",
     (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from meshcache.integrations.orm.hooks import Hook, Method, install_hooks
@@ -38,18 +38,45 @@ class Driver(NamedTuple):
         Raises:
             QueryFailed: the database has refused it.
         """
-        is_open = self.is_in_transaction() or not getattr(
-            self.dbapi, "autocommit", True
-        )
         try:
-            with closing(self.dbapi.cursor()) as cursor:
-                if self.dialect == "postgresql" and is_open:
-                    return _ask_in_savepoint(cursor, sql)
+            with self._keep_transaction(), closing(self.dbapi.cursor()) as cursor:
                 return _fetch_rows(cursor, sql)
         except Exception as error:
             if is_interrupt(error):
                 raise
             raise QueryFailed(str(error).partition("\n")[0]) from None
+
+    @contextmanager
+    def protect_write(self, table: str) -> Iterator[None]:
+        """Keep the reads in the block from failing a write to the quoted *table*.
+
+        Leave out the table if no write may follow, as SQLite then takes no lock.
+        """
+        # After a read, SQLite refuses a write instead of waiting for another writer.
+        if self.dialect == "sqlite" and table:
+            with suppress(QueryFailed):  # The write will report that.
+                self.ask(f"DELETE FROM {table} WHERE 0")  # noqa: S608 - it is quoted
+        with self._keep_transaction():
+            yield
+
+    @contextmanager
+    def _keep_transaction(self) -> Iterator[None]:
+        """Run queries whose failure would otherwise abort PostgreSQL's transaction."""
+        is_open = self.is_in_transaction() or not getattr(
+            self.dbapi, "autocommit", True
+        )
+        if self.dialect != "postgresql" or not is_open:
+            yield
+            return
+        with closing(self.dbapi.cursor()) as cursor:
+            cursor.execute("SAVEPOINT meshcache")
+            try:
+                yield
+            except Exception:
+                cursor.execute("ROLLBACK TO SAVEPOINT meshcache")
+                cursor.execute("RELEASE SAVEPOINT meshcache")
+                raise
+            cursor.execute("RELEASE SAVEPOINT meshcache")
 
     def can_ask(self) -> bool:
         """Return False if a query would fail whatever it is, or disturb a pipeline."""
@@ -111,22 +138,9 @@ def _wrap_sync(sync: Method) -> Method:
     return follow_sync
 
 
-def _ask_in_savepoint(cursor: Any, sql: str) -> list[dict[str, Any]]:
-    """Run a query whose failure would otherwise abort PostgreSQL's transaction."""
-    cursor.execute("SAVEPOINT meshcache")
-    try:
-        rows = _fetch_rows(cursor, sql)
-    except Exception:
-        cursor.execute("ROLLBACK TO SAVEPOINT meshcache")
-        cursor.execute("RELEASE SAVEPOINT meshcache")
-        raise
-    cursor.execute("RELEASE SAVEPOINT meshcache")
-    return rows
-
-
 def _fetch_rows(cursor: Any, sql: str) -> list[dict[str, Any]]:
     cursor.execute(sql)
-    names = [column[0] for column in cursor.description]
+    names = [column[0] for column in cursor.description or ()]
     return [
         {**row} if isinstance(row, Mapping) else dict(zip(names, row, strict=True))
         for row in cursor.fetchall()

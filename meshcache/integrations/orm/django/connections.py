@@ -20,6 +20,7 @@ from django.db.backends.utils import CursorWrapper
 
 from meshcache.integrations.orm.changes import (
     Transaction,
+    is_ignored,
     list_preparations,
 )
 from meshcache.integrations.orm.databases.connections import (
@@ -149,8 +150,10 @@ class Tracker:
             )
             _run_writes(query.record(get_schema()))
             self.report_replica()
-        if statement.write and self._connection.autocommit and not self.has_begun:
-            _run_writes(transaction.prepare_statement(statement.write, get_schema()))
+        write = statement.write
+        is_single = write and self._connection.autocommit and not self.has_begun
+        if write and is_single and not is_ignored(write, transaction):
+            _run_writes(transaction.prepare_statement(write, get_schema()))
         if is_open and transaction.snapshot is None:
             if has_unprepared_records() and self._keeps_snapshot(may_ask=False):
                 _run_writes(list_preparations())
@@ -215,6 +218,8 @@ class Tracker:
         schema = get_schema()
         for writes in self._savepoints.values():
             writes.add(write)
+        if is_ignored(write, self.transaction):
+            return
         # A trigger may have changed rows, although none was counted.
         if count == 0 and (has_rows or write.tables.isdisjoint(schema.listed)):
             write = write._replace(tables=frozenset())

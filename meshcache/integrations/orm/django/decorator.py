@@ -36,9 +36,8 @@ def depends_on(
 
     With *arguments*, a delete first reads up to 101 rows of each listed model, and then
     runs unchanged. It invalidates all results if it has more than 100, or turns out to
-    have removed other rows than it read. On PostgreSQL, reads within a transaction take
-    a savepoint. `SET_NULL` and the `DB_*` rules of `on_delete` invalidate all results
-    too.
+    have removed other rows than it read. `SET_NULL` and the `DB_*` rules of `on_delete`
+    invalidate all results too.
 
     It misses a row that begins to match a delete after that read, while another
     transaction removes one that was read. Lock such rows, or leave out *arguments*.
@@ -49,10 +48,10 @@ def depends_on(
             own queries do not show.
         rows: whether a result depends only on the rows and columns that its queries can
             return, instead of their whole tables. Listed models still count as a whole.
-        arguments: maps a row to the arguments of the calls that depend on it, and is
-            applied to the old and the new row. Leave out ignored ones, and optional
-            ones that may have any value. It narrows `save`, `delete`, and an `update`
-            of up to 100 primary keys.
+        arguments: maps a row to the tuple of a call's arguments, or to a list of such
+            tuples, and is applied to the old and the new row. Leave out ignored ones,
+            and optional ones that may have any value. It narrows `save`, `delete`, and
+            an `update` of up to 100 primary keys.
 
     Raises:
         ConfigError: one of *models* is not a model, or the function is not memoized.

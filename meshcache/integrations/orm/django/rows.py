@@ -2,6 +2,9 @@
 
 The hooks wrap the ORM's methods. Signals would not do: applications mute them, and a
 receiver of `pre_delete` changes the statements that Django runs.
+
+A row is read with the lock that its write is about to take. Otherwise another writer
+could change it in between, and nobody would invalidate the calls for that state.
 """
 
 # ruff: noqa: SLF001 - `_meta` and `_base_manager` are documented Django APIs
@@ -10,13 +13,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, final
 
 from django.db import connections, router
 from django.db.models import AutoField, BigAutoField, Manager, Model, QuerySet
 from django.db.models.deletion import Collector
+from django.db.transaction import atomic
 
 from meshcache.integrations.orm.changes import Calls
 from meshcache.integrations.orm.dependencies import Dependency
@@ -34,9 +38,11 @@ from meshcache.integrations.orm.django.schema import (
     list_lineage,
     list_tables,
 )
+from meshcache.integrations.orm.guards import has_rolled_back
 from meshcache.integrations.orm.hooks import Hook, Method
 from meshcache.integrations.orm.sql.statements import WrittenTables
 from meshcache.interrupts import is_interrupt
+from meshcache.runtime.loading.ignored import are_writes_ignored
 
 _INTEGER_KEYS: Final = AutoField, BigAutoField
 _MAX_ROWS: Final = 100
@@ -48,11 +54,13 @@ def _find_calls(
     model: Any,
     using: str,
     list_keys: Callable[[str], list[Any]],
+    locks: ExitStack | None,
 ) -> Calls:
     """Return the calls for some rows of *model*, as the database has them.
 
     An instance may be outdated or partly saved, and may hold `F()` expressions.
-    *list_keys* takes the name of a primary key in the model's lineage.
+    *list_keys* takes the name of a primary key in the model's lineage. Before the
+    write, *locks* can take a transaction that lasts until after it.
     """
     lineage = list_lineage(model)
     keys = {
@@ -72,30 +80,62 @@ def _find_calls(
                 elif value is not None:
                     unread.append(value)
             if unread:
-                yield from _read_rows(each, using, name, unread)
+                yield from _read_rows(each, using, name, unread, locks)
 
     if not keys:  # Another model of the same table, as in a migration.
         return None
     transaction = get_tracker(connections[using]).transaction
-    return transaction.find_calls(dependency, len(list_keys("pk")), read_rows)
+    count = len(list_keys("pk"))
+    return transaction.find_calls(dependency, count, read_rows, _protect(model, using))
 
 
-def _read_rows(model: Any, using: str, name: str, keys: list[Any]) -> Any:
+def _protect(model: Any, using: str) -> AbstractContextManager[None]:
+    """Return a block whose queries cannot fail the write of a row of *model*."""
+    connection = connections[using]
+
+    def run_query(execute: Method, *args: Any) -> Any:
+        driver = get_tracker(connection).state.driver
+        with driver.protect_write(connection.ops.quote_name(model._meta.db_table)):
+            return execute(*args)
+
+    block: AbstractContextManager[None] = connection.execute_wrapper(run_query)
+    return block
+
+
+def _read_rows(
+    model: Any, using: str, name: str, keys: list[Any], locks: ExitStack | None
+) -> Any:
     manager = model._base_manager
     condition = {f"{name}__in": keys} if keys[1:] else {name: keys[0]}
-    rows = manager.using(using).filter(**condition)
+    rows = _lock_rows(manager.using(using).filter(**condition), locks)
     if len(rows) < len(keys) and type(manager) is not Manager:  # It may hide a row.
-        rows = QuerySet(model, using=using).filter(**condition)
+        rows = _lock_rows(QuerySet(model, using=using).filter(**condition), locks)
     return rows
 
 
-def _find_own_calls(dependency: Dependency, instance: Any, using: str) -> Calls:
+def _lock_rows(rows: Any, locks: ExitStack | None) -> Any:
+    if locks is None:
+        return rows
+    connection = connections[rows.db]
+    if connection.get_autocommit():
+        if get_tracker(connection).has_begun:  # Django would refuse the lock.
+            return rows
+        locks.enter_context(atomic(rows.db, savepoint=False))
+    if connection.vendor not in {"postgresql", "mysql"}:
+        return rows
+    keeps_key = connection.vendor == "postgresql"
+    return rows.select_related(None).order_by().select_for_update(no_key=keeps_key)
+
+
+def _find_own_calls(
+    dependency: Dependency, instance: Any, using: str, locks: ExitStack | None = None
+) -> Calls:
     def list_keys(name: str) -> list[Any]:
         # A child's copy of its parent's key is filled in during the save.
         value = getattr(instance, name)
         return [instance.pk if value is None else value]
 
-    return _find_calls(dependency, type(instance), using, list_keys)
+    return _find_calls(dependency, type(instance), using, list_keys, locks)
 
 
 class _FieldNeeded(BaseException):
@@ -111,22 +151,23 @@ def _imitate_row(dependency: Dependency, model: Any, using: str, key: Any) -> An
 
     The database has an integer key exactly as it is given, so that saves a query.
     """
-    field, arguments = model._meta.pk, dependency.arguments
+    field = model._meta.pk
     is_exact = type(key) is int and type(field) in _INTEGER_KEYS
-    if not (is_exact and arguments and type(model._base_manager) is Manager):
+    if not (is_exact and type(model._base_manager) is Manager):
         return None
     with suppress(_FieldNeeded, Exception):
         row = model.from_db(using, [field.attname], [key])
         row.refresh_from_db = _refuse_query
-        if {*map(type, arguments(row))} <= {int, str}:
+        calls = dependency.list_calls(row)
+        if {type(value) for call in calls for value in call} <= {int, str}:
             return row
     return None
 
 
 @contextmanager
-def _reporting(tracker: Tracker, report: RowReport) -> Iterator[None]:
+def _reporting(tracker: Tracker, report: RowReport, locks: ExitStack) -> Iterator[None]:
     outer = tracker.report
-    with tracker.transaction:
+    with tracker.transaction, locks:
         try:
             tracker.report = report
             yield
@@ -157,7 +198,8 @@ class _KnownRows:
 
 def _wrap_save(save_table: Method) -> Method:
     def report_save(instance: Any, *args: Any, **kwargs: Any) -> Any:
-        if not dependencies or not (narrowed := find_narrowed(type(instance))):
+        narrowed = dependencies and find_narrowed(type(instance))
+        if not narrowed or are_writes_ignored():
             return save_table(instance, *args, **kwargs)
         names = "raw", "cls", "force_insert", "force_update", "using"
         given = dict(zip(names, args, strict=False)) | kwargs
@@ -167,9 +209,10 @@ def _wrap_save(save_table: Method) -> Method:
         find = partial(_find_own_calls, instance=instance, using=using)
         tracker = get_tracker(connections[using])
         is_last = model is instance._meta.concrete_model  # Its parents come first.
-        with _reporting(tracker, _KnownRows([get_table(model)])):
+        locks = ExitStack()
+        with _reporting(tracker, _KnownRows([get_table(model)]), locks):
             is_new = given.get("force_insert") and not model._meta.parents
-            old = {each: [] if is_new else find(each) for each in narrowed}
+            old = {each: [] if is_new else find(each, locks=locks) for each in narrowed}
             for dependency, calls in old.items():
                 tracker.transaction.add(dependency, calls)
             is_updated = save_table(instance, *args, **kwargs)
@@ -185,20 +228,22 @@ def _wrap_save(save_table: Method) -> Method:
 def _wrap_update(update: Method) -> Method:
     def report_update(rows: Any, /, **values: Any) -> Any:
         narrowed = dependencies and find_narrowed(rows.model)
-        if not narrowed or (keys := _find_keys(rows, values)) is None:
+        is_followed = narrowed and not are_writes_ignored()
+        if not is_followed or (keys := _find_keys(rows, values)) is None:
             return update(rows, **values)
         using = rows._db or router.db_for_write(rows.model, **rows._hints)
         tracker = get_tracker(connections[using])
 
-        def record_rows() -> None:
-            for dependency in narrowed:
-                calls = _find_calls(dependency, rows.model, using, lambda _: keys)
-                tracker.transaction.add(dependency, calls)
+        def record_rows(locks: ExitStack | None) -> None:
+            for each in narrowed:
+                calls = _find_calls(each, rows.model, using, lambda _: keys, locks)
+                tracker.transaction.add(each, calls)
 
-        with _reporting(tracker, _KnownRows(list_tables(rows.model))):
-            record_rows()
+        locks = ExitStack()
+        with _reporting(tracker, _KnownRows(list_tables(rows.model)), locks):
+            record_rows(locks)
             if count := update(rows, **values):
-                record_rows()
+                record_rows(None)
         return count
 
     return report_update
@@ -248,7 +293,17 @@ class _Deletion:
         self._keys: dict[str, set[Any]] = {}  # Of the rows whose calls are recorded.
         self._counts: Counter[str] = Counter()  # Of the rows that have been removed.
 
-    def record_rows(self, model: Any, rows: Any) -> None:
+    def record_parts(self, parts: list[tuple[Any, Any]], locks: ExitStack) -> None:
+        """Record the calls for the rows of each model."""
+        for model, rows in parts:
+            try:
+                if find_narrowed(model):
+                    self._record_rows(model, rows, locks)
+            except Exception as error:  # The count will tell.
+                if is_interrupt(error) or has_rolled_back(error):
+                    raise
+
+    def _record_rows(self, model: Any, rows: Any, locks: ExitStack) -> None:
         """Record the calls for some instances, or for the rows of a query set."""
         table = get_table(model)
         self._models[table] = model
@@ -257,13 +312,14 @@ class _Deletion:
         if isinstance(rows, QuerySet):
             self._filtered.add(table)
             found = QuerySet(model, using=self._using).filter(pk__in=rows.values("pk"))
-            rows = list(found.order_by()[: _MAX_ROWS + 1])
+            with _protect(model, self._using):
+                rows = list(found.order_by()[: _MAX_ROWS + 1])
         rows = [row for row in rows if row.pk not in keys]
         if len(keys) + len(rows) > _MAX_ROWS:
             return
         for row in rows:
             for dependency in find_narrowed(model):
-                calls = _find_own_calls(dependency, row, self._using)
+                calls = _find_own_calls(dependency, row, self._using, locks)
                 self._tracker.transaction.add(dependency, calls)
             keys.add(row.pk)
         self._unread[table] -= 1
@@ -286,33 +342,17 @@ class _Deletion:
             if count == len(keys) and table not in self._filtered:
                 continue
             if count <= len(keys):
-                with suppress(Exception), self.shield():
+                with suppress(Exception), _protect(self._models[table], self._using):
                     rows = QuerySet(self._models[table], using=self._using)
                     left = rows.filter(pk__in=list(keys)).count()
                     is_exact = count == len(keys) - left
             for dependency in () if is_exact else get_schema().listed.get(table, ()):
                 self._tracker.transaction.add(dependency)
 
-    @contextmanager
-    def shield(self) -> Iterator[None]:
-        """Leave the caller's transaction usable if a read fails."""
-        connection = connections[self._using]
-        if connection.get_autocommit() or connection.vendor != "postgresql":
-            yield
-            return
-        # Not `atomic`: if that cannot begin in a manual transaction, it never ends.
-        savepoint = connection.savepoint()
-        try:
-            yield
-            connection.savepoint_commit(savepoint)
-        except Exception:
-            connection.savepoint_rollback(savepoint)
-            raise
-
 
 def _wrap_delete(delete: Method) -> Method:
     def report_delete(collector: Any) -> Any:
-        if not dependencies:
+        if not dependencies or are_writes_ignored():
             return delete(collector)
         queries = ((query.model, query) for query in collector.fast_deletes)
         parts = [*collector.data.items(), *queries]
@@ -320,26 +360,35 @@ def _wrap_delete(delete: Method) -> Method:
         outer = tracker.report  # A receiver may delete too.
         is_inner = isinstance(outer, _Deletion)
         deletion: Any = outer if is_inner else _Deletion(tracker, collector.using)
-        with _reporting(tracker, deletion):
-            for model, rows in parts:
-                try:
-                    if find_narrowed(model):
-                        with deletion.shield():
-                            deletion.record_rows(model, rows)
-                except Exception as error:  # The count will tell.
-                    if is_interrupt(error):
-                        raise
+        locks = ExitStack()
+        keys = _list_keys(collector)
+        with _reporting(tracker, deletion, locks):
+            deletion.record_parts(parts, locks)
             is_undone = False
             try:
-                return delete(collector)
+                result = delete(collector)
             except BaseException:
                 is_undone = not tracker.transaction.has_queue
                 raise
             finally:
                 if not is_inner and not is_undone:
                     deletion.check_counts()
+            # Django clears the keys after its own commit, whose callbacks may use them.
+            cleared = _list_keys(collector)
+            _set_keys(keys)
+        _set_keys(cleared)
+        return result
 
     return report_delete
+
+
+def _list_keys(collector: Any) -> list[tuple[Any, Any]]:
+    return [(row, row.pk) for rows in collector.data.values() for row in rows]
+
+
+def _set_keys(keys: list[tuple[Any, Any]]) -> None:
+    for row, key in keys:
+        setattr(row, row._meta.pk.attname, key)
 
 
 HOOKS: Final = (

@@ -24,6 +24,7 @@ from sqlalchemy.engine.cursor import (
 
 from meshcache.integrations.orm.changes import (
     Transaction,
+    is_ignored,
     list_preparations,
     record_tables,
 )
@@ -133,6 +134,11 @@ def _get_state(connection: Connection) -> ConnectionState:
     return state
 
 
+def get_driver(connection: Connection) -> Driver:
+    """Return the driver's connection."""
+    return _get_state(connection).driver
+
+
 def _get_info(pooled: Any) -> dict[Any, Any]:
     """Return the `info` of a pool's connection. A dialect's first queries have none."""
     with suppress(NotImplementedError):
@@ -189,7 +195,8 @@ def _wrap_execute(execute: Method) -> Method:
             is_single, query = _begin_statement(connection, context, sql, statement)
             if query is not None and query.is_narrowed:
                 run = partial(_run_query, run, query)
-            if is_single and (write := statement.write or statement.calls):
+            write = statement.write or statement.calls
+            if is_single and write and not is_ignored(write, transaction):
                 run = partial(_commit_statement, run, write, connection, context)
             if statement.boundaries:
                 return _cross_boundaries(run, statement, connection)
@@ -305,7 +312,7 @@ def _begin_statement(
     if transaction.snapshot is None:
         _prepare_snapshot(connection, transaction)
         transaction.note_query(effect, connection.dialect.name)
-    if write is not None and not is_single:
+    if write is not None and not is_single and not is_ignored(write, transaction):
         has_rows = _has_rows(connection, context, write)
         transaction.record_write(
             write, get_schema(), has_rows=has_rows, row_writes=_keep_writes(context)

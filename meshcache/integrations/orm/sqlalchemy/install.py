@@ -17,6 +17,7 @@ from meshcache.integrations.orm.sqlalchemy import (
     sessions,
 )
 from meshcache.operations.commits import other_writers
+from meshcache.runtime.loading.ignored import unflushed_finders
 
 
 def install() -> None:
@@ -38,4 +39,5 @@ def install() -> None:
     )
     binds.install_binds()
     connections.session_checks.append(sessions.record_query)
+    unflushed_finders.append(rows.list_unflushed_sessions)
     other_writers.append(sessions.list_other_sessions)

@@ -2,13 +2,16 @@
 
 The mapper's events report those of a flush. Any other update or delete has known rows
 if it names their primary keys.
+
+A row is read with the lock that its write is about to take. Otherwise another writer
+could change it in between, and nobody would invalidate the calls for that state.
 """
 
 from __future__ import annotations
 
 import inspect as python_inspect
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
@@ -26,14 +29,17 @@ from sqlalchemy import (
     inspect,
     select,
 )
-from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm import Mapper, Session, lazyload, object_session
 from sqlalchemy.orm.session import _sessions
 from sqlalchemy.sql import operators
 
+from meshcache.integrations.orm.changes import Calls
 from meshcache.integrations.orm.dependencies import Dependency
 from meshcache.integrations.orm.hooks import Hook, Method
 from meshcache.integrations.orm.sql.statements import normalize_table
 from meshcache.integrations.orm.sqlalchemy.connections import (
+    STATE,
+    get_driver,
     is_autocommit,
     open_transaction,
     report_rows,
@@ -45,6 +51,7 @@ from meshcache.integrations.orm.sqlalchemy.schema import (
     list_mappers,
     list_tables,
 )
+from meshcache.runtime.loading.ignored import IsFlushing, are_writes_ignored
 
 _ROW_WRITERS: Final = (
     ["emit_insert_statements", "save_obj"],
@@ -68,7 +75,7 @@ def listen_to_rows() -> None:
         return
     wanted = {
         "before_update": _record_old_row,
-        "before_delete": _record_old_row,
+        "before_delete": _record_deleted_row,
         "after_insert": _record_new_row,
         "after_update": _record_updated_row,
     }
@@ -77,8 +84,34 @@ def listen_to_rows() -> None:
         event.listen(Mapper, name, listener)
 
 
+def list_unflushed_sessions() -> Iterator[IsFlushing]:
+    """See `unflushed_finders`."""
+    for session in filter(None, (each() for each in _sessions.valuerefs())):
+        if session.identity_map.check_modified() or session._new or session._deleted:  # noqa: SLF001
+            yield partial(_is_flushing_in, session)
+
+
+def _is_flushing_in(session: Session, transaction: object) -> bool:
+    state = session.__dict__.get(STATE)
+    is_flushing = getattr(session, "_flushing", True)
+    return is_flushing and (state is None or state.uses(transaction))
+
+
 def _record_old_row(mapper: Mapper[Any], connection: Connection, target: Any) -> None:
-    _record_row(mapper, connection, inspect(target).identity)
+    if not get_schema().list_narrowed(list_tables(mapper)):
+        return
+    # The event also comes for an object whose columns are unchanged, with no update.
+    session = object_session(target)
+    locks = session is not None and session.is_modified(
+        target, include_collections=False
+    )
+    _record_row(mapper, connection, inspect(target).identity, locks=locks)
+
+
+def _record_deleted_row(
+    mapper: Mapper[Any], connection: Connection, target: Any
+) -> None:
+    _record_row(mapper, connection, inspect(target).identity, locks=True)
 
 
 def _record_new_row(mapper: Mapper[Any], connection: Connection, target: Any) -> None:
@@ -119,9 +152,9 @@ def _imitate_row(
 
     The database has an integer key exactly as it is given, so that saves a query.
     """
-    columns, arguments = mapper.primary_key, dependency.arguments
+    columns = mapper.primary_key
     is_exact = all(isinstance(column.type, Integer) for column in columns)
-    if not (is_exact and arguments and {*map(type, identity)} == {int}):
+    if not (is_exact and {*map(type, identity)} == {int}):
         return None
     with suppress(_AttributeNeeded, Exception):
         names = (mapper.get_property_by_column(column).key for column in columns)
@@ -129,13 +162,35 @@ def _imitate_row(
         # The first shows any other access, and the second has the row's true `type`.
         row, typed = _BareRow(known), object.__new__(mapper.class_)
         vars(typed).update(known)
-        if [*arguments(row)] == [*identity] == [*arguments(typed)]:
+        if dependency.list_calls(row) == [(*identity,)] == dependency.list_calls(typed):
             return row
     return None
 
 
-def _record_row(mapper: Mapper[Any], connection: Connection, identity: Any) -> None:
-    _record_rows(mapper, connection, [identity], may_be_absent=False)
+def _record_row(
+    mapper: Mapper[Any], connection: Connection, identity: Any, *, locks: bool = False
+) -> None:
+    _record_rows(mapper, connection, [identity], may_be_absent=False, locks=locks)
+
+
+def _read_rows(
+    mapper: Mapper[Any],
+    connection: Connection,
+    identities: Sequence[Any],
+    *,
+    locks: bool,
+) -> Iterator[Any]:
+    query = select(mapper)
+    if len(identities) > 1:  # Their primary key has one column.
+        query = query.where(mapper.primary_key[0].in_([key for (key,) in identities]))
+    else:
+        columns = zip(mapper.primary_key, identities[0], strict=True)
+        query = query.where(*(column == key for column, key in columns))
+    if locks and connection.dialect.name in {"postgresql", "mysql", "mariadb"}:
+        query = query.options(lazyload("*"))
+        query = query.with_for_update(key_share=True, of=[*mapper.tables])
+    with Session(connection, join_transaction_mode="rollback_only") as reader:
+        yield from reader.scalars(query).unique().all()
 
 
 def _record_rows(
@@ -144,23 +199,22 @@ def _record_rows(
     identities: Sequence[Any],
     *,
     may_be_absent: bool,
+    locks: bool = False,
 ) -> None:
     """Record the calls that depend on some rows, as the database has them now.
 
     The flushed object may be outdated or expired, and may hold SQL expressions.
     """
 
-    def read_rows(dependency: Dependency) -> Iterator[Any]:
+    def find_calls(dependency: Dependency) -> Calls:
+        count = len(identities)
         bare = [_imitate_row(dependency, mapper, each) for each in identities]
         if all(row is not None for row in bare):
-            yield from bare
-            return
-        with Session(connection, join_transaction_mode="rollback_only") as reader:
-            if len(identities) > 1:  # Their primary key has one column.
-                keys = mapper.primary_key[0].in_([key for (key,) in identities])
-                yield from reader.scalars(select(mapper).where(keys)).unique().all()
-            elif (row := reader.get(mapper, identities[0])) is not None:
-                yield row
+            return transaction.find_calls(dependency, count, bare.copy, nullcontext())
+        read = partial(_read_rows, mapper, connection, identities, locks=locks)
+        table = connection.dialect.identifier_preparer.format_table(mapper.tables[0])
+        protection = get_driver(connection).protect_write(table if locks else "")
+        return transaction.find_calls(dependency, count, read, protection)
 
     def count_rows() -> int:
         (column,) = mapper.primary_key
@@ -170,12 +224,13 @@ def _record_rows(
     if is_autocommit(connection):  # Each statement invalidates all results.
         return
     transaction = open_transaction(connection)
+    if are_writes_ignored(transaction):
+        return
     for dependency in get_schema().list_narrowed(list_tables(mapper)):
         calls = None
         is_listed = issubclass(mapper.class_, list_classes(dependency))
         if is_listed and None not in identities:
-            read = partial(read_rows, dependency)
-            calls = transaction.find_calls(dependency, len(identities), read)
+            calls = find_calls(dependency)
         # A row that was not read may be hidden by a listener, as for soft deletes.
         if calls is not None and len(calls) < len(identities):
             is_exact = may_be_absent and len(calls) == count_rows()
@@ -218,7 +273,7 @@ def _wrap_execute(execute: Method) -> Method:
         with suppress(AttributeError, TypeError, ValueError):  # An unusual statement.
             rows = None if is_flushed else _find_rows(statement, parameters)
         if rows is not None:
-            _record_rows(rows[0], connection, rows[1], may_be_absent=True)
+            _record_rows(rows[0], connection, rows[1], may_be_absent=True, locks=True)
         report_rows(connection, statement if is_flushed or rows else None)
         try:
             result = execute(connection, statement, parameters, *args, **kwargs)
