@@ -13,6 +13,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import meshcache
+from meshcache.cli.inspection import list_dependencies
 from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.integrations.orm import choices, guards, tables
 from meshcache.integrations.orm.databases.drivers import Driver
@@ -346,6 +347,21 @@ def test_the_record_has_no_value_of_a_query(shop):
     assert {"farm", "leaf"} == record.patterns.keys()
     assert b"green" not in record.encode()
     assert EVERY_TABLE not in record.tags
+
+
+def test_diagnosis_names_the_table_of_each_tag_of_a_row(shop):
+    shop.warm(JOINED)
+    node = meshcache.node()
+    runtime = tables.open_record(None).attach()
+    runtime.dependencies.collect(runtime.store.shared, 0)
+    (result,) = runtime.dependencies._followed
+
+    shown = list_dependencies(node, result.region, result.tags)
+    shop.write("UPDATE farm SET name = 'east' WHERE id = 1")
+
+    assert (["farm", "leaf"], []) == (shown["tables"], shown["tags"])
+    (losses,) = node.stats()["dependencies"]["losses"].values()
+    assert {"table": {"farm": 1, "leaf": 0}} == losses
 
 
 # --- transactions --------------------------------------------------------------------

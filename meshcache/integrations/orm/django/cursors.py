@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Self, final
+from typing import Any, Final, Self, final
 
 from meshcache.integrations.orm.databases.loads import Query
 from meshcache.integrations.orm.sql.edits import MAX_ROWS
+
+_END_ROWS: Final = frozenset({"close", "callproc", "nextset", "copy", "stream"})
 
 
 @final
@@ -28,7 +30,7 @@ class FetchedCursor:
         self._rows: Iterator[Any] = iter(rows)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("execute") or name == "close":
+        if name.startswith("execute") or name in _END_ROWS:
             self._wrapper.cursor = self._cursor
             self._rows = iter(())
         return getattr(self._cursor, name)

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import chain
 from typing import Any, Final, final
 
 from django.db import connections, router
@@ -297,8 +298,7 @@ class _Deletion:
         """Record the calls for the rows of each model."""
         for model, rows in parts:
             try:
-                if find_narrowed(model):
-                    self._record_rows(model, rows, locks)
+                self._record_rows(model, rows, locks)
             except Exception as error:  # The count will tell.
                 if is_interrupt(error) or has_rolled_back(error):
                     raise
@@ -361,7 +361,9 @@ def _wrap_delete(delete: Method) -> Method:
         is_inner = isinstance(outer, _Deletion)
         deletion: Any = outer if is_inner else _Deletion(tracker, collector.using)
         locks = ExitStack()
-        keys = _list_keys(collector)
+        parts = [(model, rows) for model, rows in parts if find_narrowed(model)]
+        objects = [*chain(*collector.data.values())] if parts else []
+        keys = _list_keys(objects)
         with _reporting(tracker, deletion, locks):
             deletion.record_parts(parts, locks)
             is_undone = False
@@ -374,7 +376,7 @@ def _wrap_delete(delete: Method) -> Method:
                 if not is_inner and not is_undone:
                     deletion.check_counts()
             # Django clears the keys after its own commit, whose callbacks may use them.
-            cleared = _list_keys(collector)
+            cleared = _list_keys(objects)
             _set_keys(keys)
         _set_keys(cleared)
         return result
@@ -382,8 +384,8 @@ def _wrap_delete(delete: Method) -> Method:
     return report_delete
 
 
-def _list_keys(collector: Any) -> list[tuple[Any, Any]]:
-    return [(row, row.pk) for rows in collector.data.values() for row in rows]
+def _list_keys(objects: list[Any]) -> list[tuple[Any, Any]]:
+    return [(row, getattr(row, row._meta.pk.attname)) for row in objects]
 
 
 def _set_keys(keys: list[tuple[Any, Any]]) -> None:
