@@ -6,11 +6,15 @@ relationships that were loaded, and another session can add or merge it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from meshcache.codec.classes import get_imported
 
 ROW_STATE: Final = "_sa_instance_state"
+
+row_watchers: Final[list[Callable[[Any], None]]] = []
+"""Each gets the state of a row that is encoded, which reads none of its attributes."""
 
 
 def _get_mapper(cls: type[Any]) -> Any:
@@ -32,6 +36,8 @@ def dump_row(row: Any, attributes: dict[str, Any]) -> None:
             "the row has expired or has unsaved changes; commit the session and call "
             "session.refresh(row) before you return it"
         )
+    for watch in row_watchers:
+        watch(state)
     attributes[ROW_STATE] = state.has_identity
     adapt = get_imported("sqlalchemy.orm.collections").collection_adapter
     for each in loaded:

@@ -75,3 +75,32 @@ def test_all_parts_pass_behind_a_pooler_and_with_a_replica(orm, program, layout)
 @pytest.mark.parametrize("orm", ORMS)
 def test_all_parts_pass_on_three_hosts_of_which_one_dies(orm):
     run_oracle(orm, ["all"], "--seeds 0-3 --length 30 --hosts 3")
+
+
+def run_given(orm, options):
+    module = "tests.integrations.generated_applications.given"
+    done = subprocess.run(
+        [sys.executable, "-m", module, orm, *options.split()],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("orm", ORMS)
+def test_data_without_a_query_is_followed_and_no_load_is_needless(orm):
+    run_given(orm, "--seeds 1 --length 1")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("orm", ORMS)
+@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("hosts", [1, 3])
+def test_data_without_a_query_is_followed_in_each_layout(orm, database, hosts):
+    if database != "sqlite" and not find_program(SERVERS[database]):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {database}")
+
+    run_given(orm, f"--seeds 0-3 --database {database} --hosts {hosts}")

@@ -109,5 +109,5 @@ class KeyShapes:
 def watch_keys(source: TableRecord) -> None:
     """Make this process's writes of keys invalidate the results that have read them."""
     if source.region.node_source not in key_records:
-        key_records[source.region.node_source] = shapes = KeyShapes(source)
-        watches.add(shapes)
+        key_records[source.region.node_source] = KeyShapes(source)
+        watches.add(KeyShapes)

@@ -1,29 +1,21 @@
 """What tells a page from that of another endpoint, or of another release.
 
 An endpoint is identified like a function that is memoized with `identity="release"`.
-Unlike its result, a page also depends on the project's templates.
+A page also depends on all of the project's templates, wherever they are.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
-from functools import lru_cache
-from os import fsencode
-from pathlib import Path
 from typing import Any, Final, final
 
-from xxhash import xxh3_128, xxh3_128_digest
-
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
-from meshcache.memoized.identity.project import list_templates
+from meshcache.memoized.identity.templates import digest_page_templates
 from meshcache.model import UNSET
 from meshcache.operations.freshness import PLAIN
 from meshcache.operations.options import settings_of
 from meshcache.operations.region import Region
-
-_MAX_PROJECTS: Final = 64
 
 
 @final
@@ -52,17 +44,4 @@ class Releases:
         variant = identity.get_variant()
         if self._region.node.config.release:
             return variant
-        return variant + _digest_templates(identity.root, str(Path.cwd()))
-
-
-@lru_cache(maxsize=_MAX_PROJECTS)
-def _digest_templates(root: str, working_folder: str) -> bytes:
-    """Hash the templates of a project, and those that `directory="templates"` finds."""
-    files = list_templates(root)
-    if not Path(working_folder).is_relative_to(root):
-        files += list_templates(f"{working_folder}/templates")
-    digest = xxh3_128()
-    for file in map(Path, files):
-        with suppress(OSError):  # No page depends on a file that cannot be read.
-            digest.update(fsencode(file.name) + xxh3_128_digest(file.read_bytes()))
-    return digest.digest()
+        return variant + digest_page_templates(identity.root)

@@ -34,6 +34,7 @@ from meshcache.memoized.identity.project import (
     list_loaded_modules,
 )
 from meshcache.memoized.identity.snapshots import FindFolder, snapshots
+from meshcache.memoized.identity.templates import forget_templates
 
 MAX_RELEASES: Final = 64
 REUSE_SECONDS: Final = 1.0
@@ -183,6 +184,7 @@ def forget_releases() -> None:
     _releases.clear()
     snapshots.reset()
     forget_installations()
+    forget_templates()
     import_times.advance()
 
 

@@ -5,6 +5,9 @@ the key's shape. So a write takes a broadcast only if a load has read a key like
 
     1. A load adds the shape to the record, and then reads the key.
     2. A writer writes the key, and then invalidates its tag if the shape is recorded.
+
+A loader's fill changes a key only for those that have found it absent. They have a
+second tag for that.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ from meshcache.runtime.runtime import Runtime
 
 Result = TypeVar("Result")
 
+_ABSENT: Final = b"\0"
+"""No full key begins with it."""
 _UNRECORDED: Final = "its keys could not be recorded; run `meshcache doctor`"
 
 
@@ -80,34 +85,36 @@ def follow_keys(
     keys: Iterable[Any],
     *,
     has_loader: bool = False,
-) -> Steps[list[int]]:
-    """Make the running load depend on *keys*, before it reads them; return the tags."""
+) -> Steps[list[bytes]]:
+    """Make the running load depend on *keys* before it reads them; return full keys."""
     load, record = get_dependent(), _find_record(region)
     names = region.encode_keys(runtime, keys)
-    family = find_family(region.name)
-    tags = [*map(family.make_tag, names)]
     if load is None or load.given is None or record is None or runtime is None:
-        return tags
+        return names
     load.given.add_source(f"keys of the cache {region.label!r}")
     shapes = {find_shape(region, name) + has_loader * MAX_SHAPES for name in names}
     if not (yield from record.add(runtime, region.name, shapes)):
         load.keep_private(_UNRECORDED)
-    load.add_calls((family.whole, *tags), runtime.store.shared.tag_version)
-    return tags
+    family = find_family(region.name)
+    tags = family.whole, *map(family.make_tag, names)
+    load.add_calls(tags, runtime.store.shared.tag_version)
+    return names
 
 
 def read_followed(
     region: Region, runtime: Runtime | None, keys: list[Any]
 ) -> Steps[list[CachedValue | None]]:
     """Return the fresh entry of each key, or None, to a load that `is_following`."""
-    tags = yield from follow_keys(region, runtime, keys)
+    names = yield from follow_keys(region, runtime, keys)
+    version = 0 if runtime is None else runtime.store.shared.tag_version
     entries = yield from read_entries(region, runtime, keys)
-    load = get_dependent()
-    for tag, cached in zip(tags, entries, strict=True):
+    load, family = get_dependent(), find_family(region.name)
+    for name, cached in zip(names, entries, strict=True):
         if cached is not None:
             inherit_rest(cached.got)
         elif load is not None and load.given is not None:
-            load.given.missed.add(tag)
+            load.given.missed.add(family.make_tag(name))
+            load.add_calls((family.whole, family.make_tag(_ABSENT + name)), version)
     return entries
 
 
@@ -147,7 +154,7 @@ def _select(
     *,
     is_fill: bool = False,
 ) -> list[bytes]:
-    """Return the keys with those *shapes*. A fill is no news to those with a loader."""
+    """Return the keys with those *shapes*. Those with a loader never miss one."""
     numbers = (find_shape(region, key) for key in keys)
     return [
         key
@@ -174,7 +181,7 @@ def invalidate_readers(
         raise
     if not (keys := _select(region, [*written], shapes, is_fill=is_fill)):
         return
-    tags = {family.make_tag(key): key for key in keys}
+    tags = {family.make_tag(_ABSENT + key if is_fill else key): key for key in keys}
     with suppress(PeerUnavailable, NodeClosed):  # The engine keeps trying.
         yield from invalidate_hashes(region, runtime, [family.any_call, *tags])
     if (load := get_dependent()) is not None and load.given is not None:

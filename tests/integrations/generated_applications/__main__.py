@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import argparse
 import gc
-import os
 import sys
-import tempfile
-import time
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from importlib import import_module
 from random import Random
-from uuid import uuid4
 
 from .databases import RUNNERS, run_database
 from .histories import History
-from .hosts import HostFailed, Remote
+from .hosts import HostFailed, start_hosts
 from .layouts import Lag, run_pooler, run_replica
 from .ledger import Ledger
 from .orms import ORMS
@@ -93,27 +89,6 @@ class Run:
         self.reports[kind] = "\n    ".join([text, *described, *lines])
 
 
-@contextmanager
-def start_hosts(options, database, plan):
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        os.environ["MESHCACHE_CLUSTER"] = f"test-{uuid4().hex[:12]}"
-        os.environ["MESHCACHE_RUNTIME_DIR"] = folder
-        settings = {"host_lane": False} if options.hosts > 1 else {}
-        hosts = []
-        for _ in range(options.hosts):
-            host = Remote(ORMS[options.orm], database, plan, settings)
-            stack.callback(host.kill)
-            hosts.append(host)
-        end = time.monotonic() + 60
-        while not all(host.call("is_settled", len(hosts)) for host in hosts):
-            if time.monotonic() > end:
-                raise TimeoutError("the hosts have not found each other")
-            time.sleep(0.02)
-        if "scopes" in plan.parts:
-            hosts[0].call("open_accounts")
-        yield hosts
-
-
 def check_part(options, database, lag, name):
     """Print the findings and the totals of a part; return whether it has passed."""
     parts = set(list_parts(options.orm) if name == "all" else name.split("+"))
@@ -125,7 +100,9 @@ def check_part(options, database, lag, name):
         plan = Plan(parts, seed)
         run = Run(plan, options.orm, options.database, lag)
         try:
-            with start_hosts(options, database, plan) as hosts:
+            with start_hosts(options.hosts, ORMS[options.orm], database, plan) as hosts:
+                if "scopes" in plan.parts:
+                    hosts[0].call("open_accounts")
                 run.play(hosts, options.length)
         except HostFailed as error:
             run.totals["errors"] += 1

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
+import tempfile
+import time
 import traceback
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from functools import partial
 from typing import NamedTuple
+from uuid import uuid4
 
 import meshcache
 
@@ -39,6 +43,12 @@ def choose_rows(answer, lagging, newest):
     return newest if answer == newest else lagging
 
 
+def is_settled(hosts):
+    node = meshcache.node()
+    alive = sum(member.state.name == "ALIVE" for member in node.members())
+    return alive == hosts and node.settled
+
+
 class Host:
     """Each actor has a thread, and so a connection, of its own."""
 
@@ -58,9 +68,7 @@ class Host:
         self._cached.open_accounts()
 
     def is_settled(self, hosts):
-        node = meshcache.node()
-        alive = sum(member.state.name == "ALIVE" for member in node.members())
-        return alive == hosts and node.settled
+        return is_settled(hosts)
 
     def take(self, step):
         self._cached.events, self._plain.events = [], []
@@ -129,11 +137,15 @@ class Host:
         self._transactions[actor].__exit__(RollBack, RollBack(), None)
 
 
-def serve(pipe, make_orm, database, plan, options):
+def start_host(make_orm, database, plan, options):
+    orm = make_orm(database, plan)
+    meshcache.start(**options)
+    return Host(orm, plan, has_replica=bool(database.replica))
+
+
+def serve(pipe, start, *arguments):
     try:
-        orm = make_orm(database, plan)
-        meshcache.start(**options)
-        host = Host(orm, plan, has_replica=bool(database.replica))
+        host = start(*arguments)
         while True:
             name, *arguments = pipe.recv()
             pipe.send(getattr(host, name)(*arguments))
@@ -144,10 +156,10 @@ def serve(pipe, make_orm, database, plan, options):
 class Remote:
     """A `Host` in a forked process, so that no seed sees what another has left."""
 
-    def __init__(self, *arguments):
+    def __init__(self, *arguments, start=start_host):
         context = multiprocessing.get_context("fork")
         self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=serve, args=(theirs, *arguments))
+        self._process = context.Process(target=serve, args=(theirs, start, *arguments))
         self._process.start()
         theirs.close()
 
@@ -163,3 +175,23 @@ class Remote:
         self._process.kill()
         self._process.join()
         self._pipe.close()
+
+
+@contextmanager
+def start_hosts(count, *arguments, start=start_host):
+    """Yield the hosts of a new cluster. *start* gets *arguments* and their settings."""
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        os.environ["MESHCACHE_CLUSTER"] = f"test-{uuid4().hex[:12]}"
+        os.environ["MESHCACHE_RUNTIME_DIR"] = folder
+        settings = {"host_lane": False} if count > 1 else {}
+        hosts = []
+        for _ in range(count):
+            host = Remote(*arguments, settings, start=start)
+            stack.callback(host.kill)
+            hosts.append(host)
+        end = time.monotonic() + 60
+        while not all(host.call("is_settled", len(hosts)) for host in hosts):
+            if time.monotonic() > end:
+                raise TimeoutError("the hosts have not found each other")
+            time.sleep(0.02)
+        yield hosts

@@ -62,7 +62,9 @@ class Django:
         if self._has_tenants:
             backend["KEY_FUNCTION"] = lambda key, *_: f"{self._get_tenant()}:{key}"
         has_middleware = "languages" in plan.parts and plan.seed % 2
-        primary = self._describe_database("snapshots" in plan.parts)
+        primary = self.describe_database(
+            database, has_snapshots="snapshots" in plan.parts
+        )
         settings.configure(
             CACHES={"default": backend},
             DATABASES={"default": primary}
@@ -89,8 +91,9 @@ class Django:
         self.begin, self.depends_on = transaction.atomic, depends_on
         self.cache_options = {}
 
-    def _describe_database(self, has_snapshots):
-        kind, path, _ = self._database
+    @staticmethod
+    def describe_database(database, *, has_snapshots=False):
+        kind, path, _ = database
         if kind == "sqlite":
             return {"ENGINE": "django.db.backends.sqlite3", "NAME": path}
         if kind == "postgresql":
@@ -232,7 +235,7 @@ class SqlAlchemy:
         self.cache_options = {"scope": VARIABLES["tenant"].get} if has_tenants else {}
         self._database, self._open = database, ContextVar("session", default=None)
         self._holds_objects = bool(plan.parts & {"held", "loops"})
-        url, async_url = self._list_urls()
+        url, async_url = self.list_urls(database)
         engine = sa.create_engine(url)
         self._autocommit = sa.create_engine(url, isolation_level="AUTOCOMMIT")
         if "snapshots" in plan.parts:
@@ -246,8 +249,9 @@ class SqlAlchemy:
 
             self._async_engine = create_async_engine(async_url, poolclass=sa.NullPool)
 
-    def _list_urls(self):
-        kind, path, _ = self._database
+    @staticmethod
+    def list_urls(database):
+        kind, path, _ = database
         if kind == "sqlite":
             return f"sqlite:///{path}", f"sqlite+aiosqlite:///{path}"
         if kind == "mariadb":

@@ -165,6 +165,18 @@ class Tracker:
         if settings.DATABASE_ROUTERS and self.state.is_replica():
             aliases.add_replica(self._connection.alias)
 
+    def would_begin_snapshot(self) -> bool:
+        """Return whether a query of ours would change what the transaction does.
+
+        After a read, SQLite refuses a write instead of waiting for another writer.
+        """
+        if not self.is_in_transaction() or self.transaction.snapshot is not None:
+            return False
+        if self._connection.vendor == "sqlite":
+            mode = getattr(self._connection, "transaction_mode", None)
+            return mode not in {"IMMEDIATE", "EXCLUSIVE"}
+        return self._keeps_snapshot(may_ask=False)
+
     def _keeps_snapshot(self, *, may_ask: bool = True) -> bool:
         """Return whether the transaction goes on seeing the rows of its first query."""
         connection = self._connection

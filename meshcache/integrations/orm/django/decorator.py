@@ -17,7 +17,8 @@ from meshcache.integrations.orm.dependencies import (
     Invalidatable,
 )
 from meshcache.integrations.orm.django.schema import dependencies, get_schema
-from meshcache.operations.frameworks import follow_frameworks, unsupported
+from meshcache.integrations.orm.django.watching import watch_loads
+from meshcache.operations.frameworks import unsupported
 
 F = TypeVar("F", bound=Invalidatable)
 
@@ -65,7 +66,7 @@ def depends_on(
 
     def decorate(function: F) -> F:
         dependency = Dependency(function, (), arguments)
-        follow_frameworks()
+        watch_loads()
         if "orm.django.install" in unsupported:
             dependency.store_nothing()
         dependency.record_tables(get_schema, rows=rows)

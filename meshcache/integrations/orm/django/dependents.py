@@ -18,8 +18,8 @@ from typing import Final
 from django.apps import apps
 from django.conf import settings
 
-from meshcache.integrations.orm.keys import watch_keys
-from meshcache.integrations.orm.tables import open_record, searched_projects
+from meshcache.integrations.orm.django.watching import watch_project
+from meshcache.integrations.orm.tables import searched_projects
 from meshcache.logs import Logger
 from meshcache.memoized.identity.project import (
     describe_package,
@@ -44,7 +44,7 @@ def import_dependents() -> None:
     """Import those in the packages of the project's apps, settings and URLs."""
     searched_projects.add("django")
     for module, source in sorted(dict(_find_modules()).items()):
-        watch_keys(open_record(None))
+        watch_project()
         try:
             if module not in sys.modules and _only_defines(ast.parse(source).body):
                 import_module(module)

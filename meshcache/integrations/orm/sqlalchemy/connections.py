@@ -146,7 +146,7 @@ def _get_info(pooled: Any) -> dict[Any, Any]:
     return {}
 
 
-def _is_in_greenlet() -> bool:
+def is_in_greenlet() -> bool:
     """Return whether this is an async session's or connection's code."""
     greenlet = sys.modules.get("greenlet")
     current = greenlet and greenlet.getcurrent()
@@ -166,7 +166,7 @@ def record_load(
 
 def run_write(write: BatchedWrite) -> None:
     """Run *write* without blocking an event loop."""
-    if _is_in_greenlet():
+    if is_in_greenlet():
         _await(write.arun())
     else:
         write()
@@ -444,7 +444,7 @@ def finish(transaction: Transaction, end: Callable[[], None], *, commits: bool) 
 
     A rollback invalidates too, since the driver may be in autocommit mode.
     """
-    is_async = _is_in_greenlet()
+    is_async = is_in_greenlet()
     if is_async and transaction.has_work():
         _await(_afinish(transaction, end, commits=commits))
         return

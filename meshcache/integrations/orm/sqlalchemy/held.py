@@ -53,6 +53,10 @@ class HeldObjects:
         self._reached |= reached
         return reached if self._used is None else reached & self._used
 
+    def has_reached(self, state: Any) -> bool:
+        """Return whether a query has read the tables of an object."""
+        return bool(self._reached) and self._reached >= list_tables(state.mapper)
+
     def record_use(self, state: Any) -> set[str]:
         """Note the use of an object; return the tables that `record_query` left out."""
         if self._used is None or state not in self._states:

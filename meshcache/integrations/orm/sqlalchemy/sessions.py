@@ -6,16 +6,14 @@ Such an object may be older than the load, or may have changes that are not flus
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
 from contextvars import ContextVar
 from operator import attrgetter
 from threading import get_ident
 from typing import Any, Final, final
-from weakref import ref
+from weakref import WeakSet, ref
 
-from sqlalchemy import Connection
-from sqlalchemy.orm import InstrumentedAttribute, Session, SessionTransaction
-from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
 from meshcache.codec.envelope import EVERY_TABLE
@@ -24,7 +22,7 @@ from meshcache.integrations.orm.changes import (
     list_preparations,
     list_table_tags,
 )
-from meshcache.integrations.orm.hooks import Hook, Method, call_after, install_hooks
+from meshcache.integrations.orm.hooks import Hook, Method, call_after
 from meshcache.integrations.orm.readers import (
     UNKNOWN_SNAPSHOT,
     find_reading_load,
@@ -52,7 +50,6 @@ from meshcache.runtime.loading.chain import (
     ActiveLoad,
     add_detour,
     await_commit,
-    contexts,
     detours,
     discard_detour,
     get_load,
@@ -74,6 +71,7 @@ class _Caller:
         self.thread = get_ident()
 
 
+used_engines: Final[WeakSet[Engine]] = WeakSet()
 _caller: Final[ContextVar[_Caller | None]] = ContextVar(
     "meshcache_caller", default=None
 )
@@ -87,6 +85,7 @@ class SessionState:
         snapshot: none of its objects was loaded before this.
         added: the mappers of its new objects, and perhaps of earlier ones.
         caller: who has used it last.
+        engines: the last two that it has used.
         is_async: whether it belongs to a task, and so to that task's context.
     """
 
@@ -100,6 +99,7 @@ class SessionState:
         self.snapshot = UNKNOWN_SNAPSHOT
         self.added: set[Any] = set()
         self.caller: ref[_Caller] | None = None
+        self.engines: tuple[Engine, ...] = ()
         self.is_async = False
 
     def _iter_transactions(self) -> Iterator[Transaction]:
@@ -117,6 +117,9 @@ class SessionState:
         if not self.uses(transaction):
             self._transactions += (ref(transaction),)
             self.is_async = connection.dialect.is_async
+            if connection.engine not in self.engines:
+                self.engines = (*self.engines[-1:], connection.engine)
+                used_engines.add(connection.engine)
             for repeat, items in [*self._repeats.items()] if self._repeats else ():
                 transaction.defer(repeat, items)
 
@@ -220,14 +223,19 @@ class SessionState:
         for transaction in self._iter_transactions():
             transaction.record_read(tables)
 
-    def record_use(self, load: ActiveLoad, state: Any) -> None:
-        """Note that *load* gets one of its objects, or reads an attribute of it."""
+    def record_use(self, load: ActiveLoad, state: Any) -> bool:
+        """Note that *load* gets one of its objects, or reads an attribute of it.
+
+        Returns:
+            Whether a query of the load has reached that object, which was then judged.
+        """
         held = self._held.get(load.serial)
         session = None if held or not find_reading_load() else self._session()
         if session is not None:
             held = self._find_held(session, load)
         if held is not None and (tables := held.record_use(state)):
             self._judge(tables)
+        return held is not None and held.has_reached(state)
 
     def _judge(self, tables: Collection[str]) -> None:
         """Keep the running load private if objects of these tables may be old."""
@@ -240,7 +248,7 @@ class SessionState:
         running = (each.serial for each in iter_loads())
         known = {each: self._held[each] for each in running if each in self._held}
         if serial not in known:
-            known[serial] = HeldObjects(session, is_watched=bool(found and _watching))
+            known[serial] = HeldObjects(session, is_watched=bool(found and watching))
         self._held = known | {load.serial: known[serial]}
         return known[serial]
 
@@ -335,7 +343,7 @@ def _iter_own_sessions() -> Iterator[SessionState]:
 def record_query(transaction: Transaction, tables: Collection[str]) -> None:
     """Do `SessionState.record_read` for the sessions of a connection."""
     for state in _iter_own_sessions():
-        if state.uses(transaction):
+        if state.uses(transaction) and not is_checking.get():
             state.record_read(tables)
 
 
@@ -421,42 +429,17 @@ def _wrap_lookup(look_up: Method) -> Method:
     return follow_lookup
 
 
-def _record_use(instance: Any, load: ActiveLoad) -> None:
-    state = instance_state(instance)
+def record_use(state: Any, load: ActiveLoad) -> bool:
+    """Do `SessionState.record_use` for the session of an object, if it has one."""
     session = _sessions.get(state.session_id or 0)
-    if session is not None and (own := session.__dict__.get(STATE)) is not None:
-        own.record_use(load, state)
+    own: SessionState | None = None if session is None else session.__dict__.get(STATE)
+    return own is not None and own.record_use(load, state)
 
 
-def _wrap_attribute(get: Method) -> Method:
-    def follow_attribute(attribute: Any, instance: Any, owner: Any = None) -> Any:
-        if contexts and instance is not None and (load := get_load()) is not None:
-            with suppress(AttributeError):  # The original reports an unmapped object.
-                _record_use(instance, load)
-        return get(attribute, instance, owner)
-
-    return follow_attribute
-
-
-def _wrap_identity(get: Method) -> Method:
-    def follow_identity(identities: Any, key: Any, default: Any = None) -> Any:
-        found = get(identities, key, default)
-        if found is not default and (load := get_load()) is not None:
-            _record_use(found, load)
-        return found
-
-    return follow_identity
-
-
-def watch_objects() -> None:
-    """See which held objects a load uses; otherwise all of its tables' count."""
-    if not _watching:
-        _watching.append(Hook(InstrumentedAttribute, "__get__", _wrap_attribute))
-        _watching.append(Hook(type(Session().identity_map), "get", _wrap_identity))
-        install_hooks(_watching)
-
-
-_watching: Final[list[Hook]] = []
+watching: Final[list[Hook]] = []
+"""The hooks that call `record_use`. Without them, all objects of a table count."""
+is_checking: Final = ContextVar("meshcache_checking", default=False)
+"""Whether the caller's query is one of ours, which returns no objects."""
 HOOKS: Final = (
     Hook(SessionTransaction, "__init__", call_after(_after_begin)),
     Hook(SessionTransaction, "_connection_for_bind", _wrap_connect),
