@@ -1,0 +1,75 @@
+"""Measure `CACHE_DEPENDS_ON` on django-oscar's own templates, with `{% cache %}` tags.
+
+    python tests/benchmarks/bench_templates.py
+
+Each round has one write and 20 pages. Then each kind of write in `oscar_shop` is
+followed by all pages. A page is old if it differs from the shop's without a cache. It
+needs the extra `shop`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from uuid import uuid4
+
+
+def run_shop(package: str, cache: str, folder: Path, *arguments: str) -> str:
+    settings = {
+        "DJANGO_SETTINGS_MODULE": f"{package}.settings",
+        "MESHCACHE_CLUSTER": f"bench-{uuid4().hex[:12]}",
+        "MESHCACHE_LINGER": "0",
+        "MESHCACHE_RUNTIME_DIR": str(folder),
+        "SHOP_CACHE": cache,
+        "SHOP_FOLDER": str(folder),
+    }
+    command = [sys.executable, "-m", f"{package}.traffic", *arguments]
+    return subprocess.check_output(
+        command, cwd=Path(__file__).parent, env=os.environ | settings, text=True
+    )
+
+
+def compare(rounds: int) -> dict[str, dict]:
+    """Return the figures without and with the cache, and the writes before old pages."""
+    found = {}
+    with tempfile.TemporaryDirectory() as path:
+        (original := Path(path, "original")).mkdir()
+        run_shop("oscar_shop", "none", original, "create")
+        for cache in "none", "meshcache":
+            folder = Path(shutil.copytree(original, Path(path, cache)))
+            output = run_shop("oscar_templates", cache, folder, f"--rounds={rounds}")
+            found[cache] = json.loads(output)
+    right = found["none"]["pages"]
+    for figures in found.values():
+        pages = figures.pop("pages")
+        figures["compared"] = sum(map(len, pages.values()))
+        old = {w: sum(map(str.__ne__, pages[w], right[w])) for w in right}
+        figures["old"] = {write: count for write, count in old.items() if count}
+    return found
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    found = compare(2 if options.quick else 20)
+    if options.json:
+        print(json.dumps(found))
+        return
+    print("| | old pages | renders | CPU ms for a page |")
+    print("|---|--:|--:|--:|")
+    for cache, figures in found.items():
+        old = f"{sum(figures['old'].values())} of {figures['compared']}"
+        renders = sum(figures["renders"].values())
+        print(f"| {cache} | {old} | {renders} | {figures['ms']:.1f} |")
+
+
+if __name__ == "__main__":
+    main()
