@@ -58,6 +58,14 @@ def test_a_shop_with_only_depends_on_has_no_old_page_and_few_queries():
     assert cached["warm"]["queries"] < plain["warm"]["queries"] / 10
 
 
+def test_a_shop_with_cache_depends_on_has_no_old_page_and_few_renders():
+    figures = json.loads(run(HERE / "bench_templates.py").stdout)
+    plain, cached = (sum(figures[x]["renders"].values()) for x in ("none", "meshcache"))
+
+    assert {} == figures["meshcache"]["old"]
+    assert cached < plain / 20
+
+
 def test_a_month_of_traffic_keeps_the_hit_ratio_and_memory_use_steady():
     days = json.loads(run(HERE / "bench_month.py").stdout)
     ratios = [day["hit_ratio"] for day in days]

@@ -19,9 +19,7 @@ from meshcache.runtime.loading.chain import (
     DEFAULT_CACHE,
     ActiveLoad,
     current_chain,
-    get_dependent,
     get_load,
-    inherit_ttl,
 )
 from meshcache.runtime.loading.failures import BUILTIN
 
@@ -87,14 +85,12 @@ class DetachedLoad:
             False if it is known that nothing was stored.
         """
         region, runtime, active = self._region, self._runtime, self._active
+        yield from check_objects(active)  # An enclosing load needs that in any case.
         if runtime.closed or not region.ttl_ms(ttl):
             return False
-        yield from check_objects(active)
         if active.private:
             self._report(active.reason or _UNCOMMITTED)
             return False
-        if get_dependent() is not None:
-            inherit_ttl(region.resolve_ttl(ttl))
         full, hashed = region.locate_key(runtime, key)
         timeout = resolve_load_timeout(runtime, 0)
         op = LoadKey(full, hashed, timeout, current_chain(), wait_timeout=MIN_WAIT)

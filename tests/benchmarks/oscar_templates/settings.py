@@ -6,7 +6,9 @@ from oscar_shop.settings import SHOP_CACHE, TEMPLATES
 ROOT_URLCONF = "oscar_templates.urls"
 TEMPLATES = TEMPLATES[:1]
 TEMPLATES[0]["OPTIONS"] |= {
-    "loaders": [("django.template.loaders.cached.Loader", ["oscar_templates.tags.Loader"])],
+    "loaders": [
+        ("django.template.loaders.cached.Loader", ["oscar_templates.tags.Loader"])
+    ],
     "libraries": {},
     "builtins": ["django.templatetags.cache", "oscar_templates.tags"],
 }
@@ -17,5 +19,7 @@ if SHOP_CACHE == "meshcache":
 else:
     CACHES = {
         "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
-        "template_fragments": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"},
+        "template_fragments": {
+            "BACKEND": "django.core.cache.backends.dummy.DummyCache"
+        },
     }
