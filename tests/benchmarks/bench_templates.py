@@ -36,7 +36,7 @@ def run_shop(package: str, cache: str, folder: Path, *arguments: str) -> str:
 
 
 def compare(rounds: int) -> dict[str, dict]:
-    """Return the figures without and with the cache, and the writes before old pages."""
+    """Return the figures of both runs, with their old pages by the last write."""
     found = {}
     with tempfile.TemporaryDirectory() as path:
         (original := Path(path, "original")).mkdir()

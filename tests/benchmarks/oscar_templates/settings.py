@@ -1,4 +1,4 @@
-"""With `SHOP_CACHE=meshcache` the fragments are cached, and with `none` they are not."""
+"""The fragments are cached with `SHOP_CACHE=meshcache`, and not with `none`."""
 
 from oscar_shop.settings import *  # noqa: F403
 from oscar_shop.settings import SHOP_CACHE, TEMPLATES
