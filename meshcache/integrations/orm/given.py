@@ -45,6 +45,15 @@ class ReadAttributes:
         self.doubt = ""
         self._read: dict[tuple[int, str], object] = {}  # It keeps the ids valid.
 
+    def __enter__(self) -> None:
+        """Begin to note an attribute, whose read must succeed whatever happens here."""
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
+        if not isinstance(error, Exception) or is_interrupt(error):
+            return False
+        self.doubt = f"an object that meshcache cannot inspect ({type(error).__name__})"
+        return True
+
     def is_new(self, instance: object, name: str) -> bool:
         """Return whether this is the load's first read of an attribute."""
         if (id(instance), name) in self._read:

@@ -60,9 +60,11 @@ def _note_attribute(row: Any, name: str) -> None:
     elif (check := open_check(Check, row)) is not None:
         if name == "__dict__":
             if not _is_internal(sys._getframe(2)):
-                _note_row(check, row)
+                with check:
+                    _note_row(check, row)
         elif check.is_new(row, name) and "_state" in _get(row, "__dict__"):
-            _note_first_read(check, row, name)
+            with check:
+                _note_first_read(check, row, name)
 
 
 def _is_internal(frame: Any) -> bool:
@@ -160,13 +162,14 @@ def _note_reverse_relation(check: Check, row: Any, name: str) -> None:
     if relation is None:  # A generic key, whose columns are read anyway.
         return
     rows = QuerySet(relation.related_model, using=row._state.db)
-    rows = rows.filter(**{relation.field.name: row.pk})
+    key = getattr(row, relation.field.target_field.attname)
+    rows = rows.filter(**{relation.field.name: key})
     vars(rows)["_result_cache"] = [] if related is None else [related]
     check.add_query_set(rows, None)
 
 
 def _get_rows(rows: Any) -> Any:
-    found = rows.__dict__["_result_cache"]
+    found = rows.__dict__.get("_result_cache")
     if dependents and found is not None:
         _note_query_set(rows)
     return found
@@ -175,7 +178,8 @@ def _get_rows(rows: Any) -> Any:
 def _note_query_set(rows: Any) -> None:
     if (check := open_check(Check, rows)) is not None and check.is_new(rows, ""):
         trail = get_trail()
-        check.add_query_set(rows, trail and trail.find_origin(rows, rows.model))
+        with check:
+            check.add_query_set(rows, trail and trail.find_origin(rows, rows.model))
 
 
 def _set_rows(rows: Any, found: Any) -> None:

@@ -30,8 +30,12 @@ from meshcache.runtime.loading.chain import (
 
 def _note_attribute(check: Check, state: Any, name: str) -> None:
     """Note a value, unless the load's own query is about to fetch it."""
-    if not check.is_new(state, name) or name not in state.dict:
-        return
+    if check.is_new(state, name) and name in state.dict:
+        with check:
+            _note_value(check, state, name)
+
+
+def _note_value(check: Check, state: Any, name: str) -> None:
     mapper = state.mapper
     if not state.has_identity:
         if not _is_keyed_by_content(state.class_):
