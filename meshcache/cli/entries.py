@@ -42,7 +42,7 @@ from meshcache.cli.options import (
 )
 from meshcache.cli.output import describe_member, escape, print_records, print_table
 from meshcache.cli.session import open_data
-from meshcache.cli.tables import clear_tables, warn_of_tables
+from meshcache.cli.tables import clear_tables, invalidate_followers, warn_of_tables
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import Kind, tags_of, unwrap
 from meshcache.codec.keys import decode_key, encode_key
@@ -409,7 +409,8 @@ def explain(
     """Show where KEY of CACHE is stored, its age, and what would invalidate it.
 
     It lists the tables that the entry's load has read, the models of its `depends_on`,
-    its tags, the calls that it was built from, and the scopes that it varies with.
+    the caches whose keys it has read, its tags, the calls that it was built from, and
+    the scopes that it varies with.
     `meshcache invalidations` shows which of those do end results.
 
     A key that is not stored has the tier "fill": a read would have to load it.
@@ -608,6 +609,8 @@ def set_(
     )
     with open_data(**options) as node:
         Cache(cache, node=node, codec=codec).set(*pair, ttl)
+        region, runtime = open_region(node, cache)
+        invalidate_followers(node, region, region.locate_key(runtime, pair[0])[0])
 
 
 @click.command()
@@ -641,6 +644,7 @@ def delete(
         if "|" in cache:  # Deleting any variant of a call deletes all of them.
             full_keys.append(VARIANT.ljust(VARIANT_BYTES, b"\0") + full_keys[0])
         deleted = run(runtime, writes.delete_many(region, runtime, full_keys))
+        invalidate_followers(node, region, full_keys[0])
         if not deleted and stored is None:
             _confirm_miss(node)
             raise click.ClickException(_describe_missing(node, cache, parsed))

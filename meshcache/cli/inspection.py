@@ -25,7 +25,7 @@ from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.steps import run
 from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
-from meshcache.runtime.sources import Kind, find_source
+from meshcache.runtime.sources import Kind, Source, find_source
 from meshcache.runtime.tags import request_tags
 from meshcache.store.listing import ALL_KEYS
 
@@ -107,30 +107,30 @@ def list_dependencies(
         request_tags(folder)
     reports = node.reports()
     facts = [report["environment"] for report in reports.values()]
-    tables = _name_tables(node, tags)
+    sources = _find_sources(node, tags)
     known = {hashed: name for each in facts for hashed, name in each.get("tags", ())}
-    names, calls = _name_tags(node, {*tags} - tables.keys(), known)
+    names, calls = _name_tags(node, {*tags} - {EVERY_TABLE, *sources}, known)
     models = {name for each in facts for name in each.get("models", {}).get(cache, ())}
     scopes = summarize_reports(node.members(), reports)["scopes"]
     own = (each for each in scopes if each["function"] == shorten_name(cache))
     return {
         "scopes": [name for each in own for name in each["scopes"]],
-        "tables": sorted({name for tag, name in tables.items() if tag != EVERY_TABLE}),
+        "tables": sorted({s.name for s in sources.values() if s.kind is Kind.TABLE}),
+        "keys_of": sorted({s.name for s in sources.values() if s.kind is Kind.KEY}),
         "models": sorted(models),
         "tags": names,
         "calls": calls,
     }
 
 
-def _name_tables(node: Node, tags: Collection[int]) -> dict[int, str]:
-    """Return the table of each tag that stands for one."""
+def _find_sources(node: Node, tags: Collection[int]) -> dict[int, Source]:
+    """Return the source of each tag that stands for a table, or for keys of a cache."""
     if EVERY_TABLE not in tags:
         return {}
     _, runtime = open_region(node, "default")
     run(runtime, TableRecord(node).look_up(runtime))  # It teaches `find_source`.
-    sources = {tag: source for tag in tags if (source := find_source(tag))}
-    found = {tag: each.name for tag, each in sources.items() if each.kind is Kind.TABLE}
-    return {EVERY_TABLE: "", **found}
+    found = {tag: find_source(tag) for tag in tags if tag != EVERY_TABLE}
+    return {tag: s for tag, s in found.items() if s and s.kind is not Kind.CALL}
 
 
 def _name_tags(

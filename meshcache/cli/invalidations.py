@@ -20,11 +20,25 @@ from meshcache.runtime.metrics.dependencies import (
 )
 from meshcache.runtime.sources import Kind
 
-_ADVICE: Final = (
-    "Any write to a table ends all results that have read it. To end only those of the "
-    "changed row, add @depends_on(Model, arguments=...) to the function that runs the "
-    "query."
+_COUNTER_ADVICE: Final = (
+    "A write that comes with each read, such as a count of views, invalidates even the "
+    "results of its own row. If they may show an old count, make that write in `with "
+    "meshcache.untracked(writes=True):`."
 )
+_ROWS_ADVICE: Final = (
+    "Any write to a table invalidates all results that have read it. With "
+    "@depends_on(rows=True) on the function that runs the query, it invalidates only "
+    "those of the changed rows."
+)
+_KEYS_ADVICE: Final = (
+    "A function follows the keys that it reads, unless it reads them in `with "
+    "meshcache.untracked():`."
+)
+_ADVICE: Final = {
+    Kind.TABLE: (_ROWS_ADVICE, _COUNTER_ADVICE),
+    Kind.ARGUMENTS: (_COUNTER_ADVICE,),
+    Kind.KEY: (_KEYS_ADVICE,),
+}
 
 
 def summarize_reports(
@@ -41,13 +55,13 @@ def summarize_reports(
 def invalidations(*, function: str, as_json: bool, **options: Any) -> None:
     """Show what ends the results of memoized functions, and so lowers their hits.
 
-    It lists how many results each function has lost to writes to a table, to inner
-    calls and to tags; how often each table was written, and which functions read it;
-    and each function's scopes. FUNCTION is any part of a function's name.
+    It lists how many results each function has lost to writes to a table, to keys,
+    inner calls, tags and clears; how often each table was written, and which functions
+    read it; and each function's scopes. FUNCTION is any part of a function's name.
 
     The figures are totals since each host started. To measure one action, run the
     command before and after it. Each process follows its newest 4,096 results, so a
-    function may have lost more. A result counts for each of its causes.
+    function may have lost more. Each lost result counts once.
 
     The JSON has `losses`, each with its `function`, the `kind` and `name` of a cause,
     and the lost `results`; `tables`, each with its `table`, `invalidations` and
@@ -87,7 +101,7 @@ def _select_function(summary: dict[str, Any], part: str) -> dict[str, Any]:
 
 def _print_losses(losses: list[dict[str, Any]]) -> None:
     if not losses:
-        click.echo("No result has been ended by a table, an inner call or a tag.")
+        click.echo("No result has been invalidated.")
         return
     rows = [
         {
@@ -98,10 +112,9 @@ def _print_losses(losses: list[dict[str, Any]]) -> None:
         for loss in losses
     ]
     print_records(rows, "", as_json=False)
-    if len({loss["function"] for loss in losses}) < len(losses):
-        click.echo("\nA result counts for each of its causes, so rows can overlap.")
-    if any(loss["kind"] == Kind.TABLE for loss in losses):
-        click.echo(f"\n{_ADVICE}")
+    advice = (text for loss in losses for text in _ADVICE.get(loss["kind"], ()))
+    for text in dict.fromkeys(advice):
+        click.echo(f"\n{text}")
 
 
 def _print_tables(tables: list[dict[str, Any]]) -> None:

@@ -37,7 +37,6 @@ def observer(tmp_path_factory):
         for write in "sell", "sell", "rename":
             reader("browse 0")
             writer(write)
-            invoke("caches")  # Or the next write could be a cause of this loss too.
         reader("browse 0")
         place = str(folder / "web-1")
         with meshcache.Node(observer=True, arena_dir=place) as node, _standing_nodes():
@@ -56,11 +55,17 @@ def test_the_command_names_the_table_and_the_functions_that_it_empties():
     text = invoke("invalidations", "card")
 
     losses = [(x["function"], x["name"], x["results"]) for x in found["losses"]]
-    expected = [(CARD, "shop_stock", 20), (PAGE, "shop_stock", 2), (PAGE, CARD, 1)]
+    expected = [
+        (CARD, "shop_stock", 20),
+        (PAGE, "shop_stock", 2),
+        (CARD, "shop_product", 1),
+        (PAGE, CARD, 1),
+    ]
     assert expected == [loss for loss in losses if loss[2]]
     assert [
+        # A listed table is recorded early, so the commit that fills it counts too.
+        {"table": "shop_product", "invalidations": 2, "functions": [PAGE, CARD]},
         {"table": "shop_stock", "invalidations": 2, "functions": [PAGE, CARD]},
-        {"table": "shop_product", "invalidations": 1, "functions": [PAGE, CARD]},
     ] == found["tables"]
     assert [{"function": PAGE, "scopes": ["language"]}] == found["scopes"]
     assert re.search(r"product_card +20 +a write to the table shop_stock", text)
@@ -111,7 +116,7 @@ def test_the_page_names_the_table(observer, browser, serve, width):
     with serve(observer) as url, browser.new_page(viewport=viewport) as page:
         page.goto(url)
         loss = page.inner_text("#losses tr").split()
-        table = page.inner_text("#tables tr").split()
+        table = page.inner_text("#tables tr:last-child").split()
 
         assert ("shop:product_card", "shop_stock", "20") == (loss[0], *loss[-2:])
         assert ("shop_stock", "2") == (table[0], table[-1])

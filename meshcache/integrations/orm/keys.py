@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Final, TypeAlias, final
+from typing import TypeAlias, final
 
 from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.errors import MeshCacheError
@@ -21,8 +21,7 @@ from meshcache.operations.keys.shapes import watches
 from meshcache.operations.records import doubted, keepers
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
-
-CACHE_MARK: Final = "|"
+from meshcache.runtime.sources import CACHE_MARK
 
 Shapes: TypeAlias = Mapping[str, Collection[int]]
 """By the name of their cache."""

@@ -21,6 +21,7 @@ from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import check_disabled
 from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.sources import CACHE_MARK
 
 MAX_TABLES: Final = 1024
 
@@ -98,7 +99,8 @@ def send_table_tags(
 
 def describe_unread(record: Record | None, table: str) -> str | None:
     """Return a message that suggests a name, if no load depends on *table*."""
-    known = [*record.by_table] if record else []
+    listed = record.by_table if record else ()
+    known = [name for name in listed if not name.startswith(CACHE_MARK)]
     if not (_list_effects(table) - {ANY_WRITE}).isdisjoint(known):
         return None
     close = get_close_matches(table, [name for name in known if "(" not in name], 1)

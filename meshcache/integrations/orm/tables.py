@@ -151,7 +151,8 @@ class Record:
             {each.tag: each.table for each in self.readings}
             | {make_tag(table, Use.ROWS): table for table in self.by_table}
             | {find_row_family(table).shared: table for table in self.patterns}
-            | {EVERY_TABLE: ANY_TABLE}
+            | {EVERY_TABLE: ANY_TABLE},
+            {x.tag: x.function for x in self.readings if x.use is Use.ROWS},
         )
 
     def has_any(self, tables: Collection[str]) -> bool:

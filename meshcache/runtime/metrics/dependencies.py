@@ -1,11 +1,18 @@
-"""Count what ends the results of each function: tables, inner calls and tags.
+"""Count each lost result once, against what has invalidated it.
 
-A store does not say why it lacks an entry. But every host learns of every invalidated
-tag, so a process can tell what became of its own results. A miss only adds its result
-to a queue. Whoever collects the figures later compares those with the host's marks.
+A store does not say why it lacks an entry. But every host has a mark for each
+invalidated tag, so a process can tell what became of its own results. It compares them
+with the marks when the figures are collected.
 
-The counts have only the names of tables, functions and scopes. A tag's name, a call's
-arguments and a scope's value can be a user's data, so they are left out.
+A mark shows only the last invalidation of its tag. So a result under `depends_on` is
+also compared when its key is loaded again, before further writes hide the cause. If
+several causes remain, the most frequent is the likeliest to have come first.
+
+`arguments` deletes a key, which leaves no mark. Such a loss shows only as a load of a
+key whose last result has neither a mark nor an expired TTL.
+
+The counts have only the names of tables, caches, functions and scopes. A key, a tag's
+name, a call's arguments and a scope's value can be a user's data, so they are left out.
 """
 
 from __future__ import annotations
@@ -13,19 +20,21 @@ from __future__ import annotations
 from _thread import RLock
 from array import array
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from typing import Any, Final, TypeAlias, final
 
-from meshcache.clock import version_at
-from meshcache.codec.families import find_family
+from meshcache.clock import NEVER, monotonic, time_ns, version_at
+from meshcache.codec.envelope import EVERY_TABLE
+from meshcache.codec.families import find_family, get_shared_bits
 from meshcache.hashing import split_region
 from meshcache.host.counters import MAX_DEPENDENCIES
 from meshcache.model import Member, NodeId
 from meshcache.runtime.loading.held import ANY_TABLE
 from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.figures import shorten_name
-from meshcache.runtime.sources import Kind, Source, find_source
+from meshcache.runtime.sources import Kind, Source, find_arguments, find_source
 from meshcache.store.accounts import OTHER_NAME, fit_name, hash_name
 from meshcache.store.shared import Shared
 
@@ -38,6 +47,16 @@ _MAX_DELAY: Final = version_at(10 * 10**9)
 
 _ANY_TABLE: Final = Source(Kind.TABLE, ANY_TABLE)
 _ANY_TAG: Final = Source(Kind.TAG, "")
+_CLEAR: Final = Source(Kind.CLEAR, "")
+_RANKS: Final = {kind: rank for rank, kind in enumerate(Kind)}
+_CAUSES: Final = {
+    Kind.TABLE: "a write to the table {}",
+    Kind.ARGUMENTS: "a write to the table {} (by arguments), or another removal",
+    Kind.KEY: "a write to keys of the cache {}",
+    Kind.CALL: "an invalidated call of {}",
+    Kind.TAG: "an invalidated tag",
+    Kind.CLEAR: "a clear",
+}
 
 Rows: TypeAlias = Mapping[str, int]
 """Counts by the result of `_make_key`, which can be added across processes and hosts.
@@ -47,43 +66,58 @@ invalidations of a table. That of a scope only shows that the function has it.
 """
 
 
-class _Result(NamedTuple):
+@final
+@dataclass(slots=True, eq=False)
+class LoadedResult:
+    """A result that has more *tags* than the *declared* ones.
+
+    Attributes:
+        is_new: whether the rows may lack its sources.
+        follows_delete: whether `arguments` has deleted the last result of its key.
+    """
+
     region: str
     counters: ReadCounters
-    hashed: int
     version: int
     expires: float
     declared: tuple[int, ...]
-    tags: array[int]
+    tags: Sequence[int]
+    is_new: bool = True
+    follows_delete: bool = False
 
 
 @final
 class DependencyLog:
-    """The dependencies of the results that one running node has loaded. Thread-safe."""
+    """The dependencies of the results that one running node has loaded. Thread-safe.
 
-    def __init__(self) -> None:
+    A load takes no lock. Whoever removes a result from the log counts its loss.
+    """
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
         self._lock = RLock()
-        self._new: deque[_Result] = deque()
+        self._results: dict[int, LoadedResult] = {}
+        self._replaced: deque[LoadedResult] = deque(maxlen=MAX_RESULTS)
         self._new_tags = 0
-        self._followed: list[_Result] = []
+        self._has_new = False
         self._checked = 0
+        self._writes = Counter[Source]()
+        self._last_marks: dict[Source, int] = {}
         self._rows: dict[str, int] = {}
 
-    def follow(  # noqa: PLR0917 - a miss pays for keywords
-        self,
-        region: str,
-        counters: ReadCounters,
-        hashed: int,
-        version: int,
-        expires: float,
-        declared: tuple[int, ...],
-        tags: tuple[int, ...],
-    ) -> None:
-        """Follow a result, which has more *tags* than the *declared* ones."""
-        if len(self._new) < MAX_RESULTS and self._new_tags < MAX_TAGS:
-            self._new_tags += len(tags)
-            entry = hashed, version, expires, declared, array("Q", tags)
-            self._new.append(_Result(region, counters, *entry))
+    def follow(self, hashed: int, result: LoadedResult, is_refresh: object) -> None:
+        """Follow the new result of a key. The key was empty, unless it *is_refresh*."""
+        if (last := self._results.pop(hashed, None)) is not None:
+            if is_refresh or EVERY_TABLE not in result.tags:
+                self._replaced.append(last)
+            else:
+                self._new_tags -= len(last.tags)
+                result.follows_delete = self._count_missing(last)
+        if self._new_tags < MAX_TAGS and len(self._results) < 2 * MAX_RESULTS:
+            self._new_tags += len(result.tags)
+            result.tags = array("Q", result.tags)
+            self._results[hashed] = result
+            self._has_new = True
 
     def count_invalidation(self, table: str) -> None:
         """Count a commit that has written a table which loads have read."""
@@ -101,70 +135,159 @@ class DependencyLog:
         rows.setdefault(key, 0)
         rows[key] += count  # The GIL is not released within an addition.
 
-    def collect(self, shared: Shared, now: float) -> Rows:
+    def collect(self) -> Rows:
         """Count the results that have been invalidated since; return all counts."""
         with self._lock:
-            new = [self._new.popleft() for _ in range(len(self._new))]
-            self._new_tags = 0
-            self._add_sources(new)
-            newest = max(shared.tag_version, shared.clear_version)
-            if new or newest != self._checked:
-                results = [r for r in (*self._followed, *new) if r.expires > now]
-                self._followed = _keep_newest(self._count_losses(results, shared))
+            newest = max(self._shared.tag_version, self._shared.clear_version)
+            if self._has_new or newest != self._checked:
+                self._has_new = False
+                self._new_tags = 0
+                replaced = [
+                    self._replaced.popleft() for _ in range(len(self._replaced))
+                ]
+                self._add_sources([*replaced, *self._results.copy().values()])
+                self._count_losses(replaced)
+                self._drop_oldest()
                 self._checked = newest
             return self._rows.copy()
 
-    def _add_sources(self, results: list[_Result]) -> None:
+    def _add_sources(self, results: list[LoadedResult]) -> None:
         by_region = defaultdict[str, set[int]](set)
         for result in results:
-            by_region[result.region].update(result.tags)
+            if result.is_new:
+                result.is_new = False
+                by_region[result.region].update(result.tags)
         for region, tags in by_region.items():
             # Each result under `depends_on` has the tag of any table.
             usual = None, _ANY_TABLE, Source(Kind.CALL, region)
+            tags.difference_update(_list_clear_tags(region))
             for source in {*map(find_source, tags)}.difference(usual):
                 assert source is not None
                 self._add(_make_key(region, source), 0)
 
-    def _count_losses(self, results: list[_Result], shared: Shared) -> list[_Result]:
-        """Return the results that are still valid."""
-        # Marks are exact only for recent versions, and older ones have been checked.
-        floor = max(self._checked - _MAX_DELAY, 0)
+    def _count_losses(self, replaced: list[LoadedResult]) -> None:
+        followed = self._results.copy()
+        results = [*replaced, *followed.values()]
         tags = set[int]().union(*(result.tags for result in results))
-        marked = {tag for tag in tags if shared.tags.covers(floor, (tag,))}
-        valid = []
-        for result in results:
-            version = max(result.version, floor)
-            suspects = marked.intersection(result.tags)
-            if dead := {t for t in suspects if shared.tags.covers(version, (t,))}:
-                self._count_loss(result, dead)
-            elif not shared.covers_key(version, result.region.encode() + b"\0"):
-                valid.append(result)
-        return valid
+        for region in {result.region for result in results}:
+            tags.update(_list_clear_tags(region))
+        marks = self._read_marks(tags, 0)
+        for result in replaced:
+            self._count_loss(result, self._select_marks(result, marks))
+        now = monotonic()
+        for hashed, result in followed.items():
+            own = self._select_marks(result, marks)
+            if (own or result.expires <= now) and self._remove(hashed, result):
+                self._count_loss(result, own)
 
-    def _count_loss(self, result: _Result, dead: set[int]) -> None:
-        """Count a result for each cause, apart from its own invalidations."""
-        names = result.region, split_region(result.region)[0]
-        dead.difference_update(result.declared, (find_family(n).whole for n in names))
-        if dead:
-            result.counters.invalidations()
-        for source in {find_source(tag) or _ANY_TAG for tag in dead}:
-            self._add(_make_key(result.region, source), 1)
+    def _remove(self, hashed: int, result: LoadedResult) -> bool:
+        """Stop following a result; return False if a load has just replaced it."""
+        found = self._results.pop(hashed, None)
+        if found is not None and found is not result:
+            self._results.setdefault(hashed, found)
+        return found is result
 
-
-def _keep_newest(results: list[_Result]) -> list[_Result]:
-    """Return the last result of each key, for as many keys as the bounds allow."""
-    kept, tags = dict[int, _Result](), 0
-    for result in reversed(results):
-        if len(kept) >= MAX_RESULTS or tags >= MAX_TAGS:
-            break
-        if kept.setdefault(result.hashed, result) is result:
+    def _drop_oldest(self) -> None:
+        tags = 0
+        for kept, (hashed, result) in enumerate(reversed(self._results.copy().items())):
+            if kept >= MAX_RESULTS or tags >= MAX_TAGS:
+                self._remove(hashed, result)
             tags += len(result.tags)
-    return [*reversed(kept.values())]
+
+    def _read_marks(self, tags: Iterable[int], version: int) -> dict[int, int]:
+        """Return the mark of each tag that has been invalidated since *version*."""
+        # Marks are exact only for recent versions, and older ones have been checked.
+        version = max(version, self._checked - _MAX_DELAY)
+        table = self._shared.tags
+        read_bound = table.read_bound
+        return {
+            tag: table.find_mark(tag) or read_bound(tag) - 1
+            for tag in tags
+            if version < read_bound(tag) and table.covers(version, (tag,))
+        }
+
+    def _list_tags(self, result: LoadedResult) -> Sequence[int]:
+        """Return the tags of a result, and after a clear those that date it."""
+        if self._shared.covers_key(result.version, result.region.encode() + b"\0"):
+            return *result.tags, *_list_clear_tags(result.region)
+        return result.tags
+
+    def _select_marks(
+        self, result: LoadedResult, marks: Mapping[int, int]
+    ) -> dict[int, int]:
+        tags = marks.keys() & self._list_tags(result)
+        return {tag: marks[tag] for tag in tags if marks[tag] >= result.version}
+
+    def _count_missing(self, result: LoadedResult) -> bool:
+        """Count a result whose key was found empty; return whether it was deleted."""
+        if marks := self._read_marks(self._list_tags(result), result.version):
+            self._count_loss(result, marks)
+            return False
+        source = find_arguments(result.region, result.tags)
+        if source is None or result.expires <= monotonic():
+            return False
+        self._count_write(source, result.version)
+        self._add(_make_key(result.region, source), 1)
+        return True
+
+    def _count_loss(self, result: LoadedResult, marks: Mapping[int, int]) -> None:
+        """Count a result for the likeliest of the invalidations that have hit it."""
+        end = _find_last_version(result)
+        by_mark = defaultdict[int, set[Source]](set)
+        for tag, mark in marks.items():
+            if mark <= end and (source := _find_cause(result, tag)) is not None:
+                by_mark[mark].add(source)
+        causes = []
+        for mark in sorted(by_mark):
+            causes.append(min(by_mark[mark], key=lambda s: (_RANKS[s.kind], s.name)))
+            self._count_write(causes[-1], mark)
+        if not causes:
+            return
+        if result.follows_delete:  # Another delete would have left no trace.
+            causes += filter(None, [find_arguments(result.region, result.tags)])
+        cause = max(causes, key=self._writes.__getitem__)
+        self._add(_make_key(result.region, cause), 1)
+        # A cache has already counted its own clears, deletes and declared tags.
+        is_gained = not marks.keys() <= {*result.declared}
+        if is_gained and cause.kind not in {Kind.CLEAR, Kind.ARGUMENTS}:
+            result.counters.invalidations()
+
+    def _count_write(self, source: Source, mark: int) -> None:
+        if mark > self._last_marks.get(source, 0):
+            if len(self._last_marks) >= MAX_DEPENDENCIES:
+                self._last_marks.clear()
+                self._writes.clear()
+            self._last_marks[source] = mark
+            self._writes[source] += 1
+
+
+@lru_cache(maxsize=MAX_DEPENDENCIES)
+def _list_clear_tags(region: str) -> tuple[int, int]:
+    """Return the tags that a clear of a function, and of its cache, invalidates."""
+    return find_family(region).whole, find_family(split_region(region)[0]).whole
+
+
+def _find_last_version(result: LoadedResult) -> float:
+    """Return the version of the moment at which a result has expired, if it has."""
+    seconds = monotonic() - result.expires
+    return version_at(time_ns() - int(seconds * 1e9)) if seconds > 0 else NEVER
+
+
+def _find_cause(result: LoadedResult, tag: int) -> Source | None:
+    """Return what an invalidated tag stands for; None for the call's `invalidate`."""
+    of_function, of_cache = _list_clear_tags(result.region)
+    if tag == of_cache:
+        return _CLEAR
+    if tag == of_function:
+        return find_arguments(result.region, result.tags) or _CLEAR
+    if tag in result.declared and get_shared_bits(tag) == get_shared_bits(of_function):
+        return find_arguments(result.region, result.tags)
+    return find_source(tag) or _ANY_TAG
 
 
 @lru_cache(maxsize=MAX_DEPENDENCIES)
 def _make_key(region: str, source: Source) -> str:
-    if source.kind is Kind.TABLE:
+    if source.kind in {Kind.TABLE, Kind.ARGUMENTS}:
         encoded = source.name.encode(errors="replace")
         name = fit_name(encoded, hash_name(encoded))
     else:
@@ -248,10 +371,6 @@ def nest_dependencies(rows: Rows) -> dict[str, Any]:
 
 def describe_cause(loss: Mapping[str, Any]) -> str:
     """Return the words for what one of the `losses` is due to."""
-    if loss["kind"] == Kind.CALL:
-        return f"an invalidated call of {loss['name']}"
-    if loss["kind"] == Kind.TAG:
-        return "an invalidated tag, or a clear"
-    if loss["name"] == ANY_TABLE:
+    if (loss["kind"], loss["name"]) == _ANY_TABLE:
         return "a write to unknown tables, or a lost record of tables"
-    return f"a write to the table {loss['name']}"
+    return _CAUSES.get(loss["kind"], "an unknown cause").format(loss["name"])

@@ -234,6 +234,16 @@ def test_nested_fragments_are_invalidated_with_the_calls_within_them():
     assert "3" == render(show_price)
 
 
+def test_lost_fragments_and_pages_count_for_their_cache():
+    for value in 3, 4:
+        render(price)
+        Client().get("/cached")
+        reprice(value)
+
+    losses = meshcache.node().stats()["dependencies"]["losses"]
+    assert {"meshcache_tea": 2 * 3} == losses["django"]["table"]  # Two are fragments.
+
+
 def test_a_fragment_is_not_stored_if_a_commit_has_come_while_it_was_rendered():
     def read_then_commit():
         found = price()

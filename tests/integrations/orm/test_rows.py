@@ -353,8 +353,7 @@ def test_diagnosis_names_the_table_of_each_tag_of_a_row(shop):
     shop.warm(JOINED)
     node = meshcache.node()
     runtime = tables.open_record(None).attach()
-    runtime.dependencies.collect(runtime.store.shared, 0)
-    (result,) = runtime.dependencies._followed
+    (result,) = runtime.dependencies._results.values()
 
     shown = list_dependencies(node, result.region, result.tags)
     shop.write("UPDATE farm SET name = 'east' WHERE id = 1")

@@ -67,8 +67,11 @@ def test_a_tag_is_counted_without_its_name(shop):
     assert "green" not in json.dumps(meshcache.node().host_stats()["dependencies"])
 
 
-@pytest.mark.parametrize("end", ["clear", "tag", "expiry"])
-def test_a_result_that_has_gone_already_is_not_lost_to_an_inner_call(shop, end):
+@pytest.mark.parametrize(
+    ("end", "expected"),
+    [("clear", {("clear", ""): 3}), ("tag", {("tag", ""): 3}), ("expiry", {})],
+)
+def test_a_result_that_has_gone_is_not_lost_to_an_inner_call(shop, end, expected):
     price, card = shop
     with time_travel() as time:
         if end == "clear":
@@ -77,10 +80,18 @@ def test_a_result_that_has_gone_already_is_not_lost_to_an_inner_call(shop, end):
             meshcache.invalidate_tags("cards")
         else:
             time.advance(61)
-        read_losses()
         price.invalidate_all()
 
-        assert {("call", "memoize|price"): 0} == read_losses()
+        assert {("call", "memoize|price"): 0} | expected == read_losses()
+
+
+def test_a_loss_counts_although_the_result_would_have_expired_since(shop):
+    price, _ = shop
+    with time_travel() as time:
+        price.invalidate("green")
+        time.advance(61)
+
+        assert {("call", "memoize|price"): 1} == read_losses()
 
 
 @pytest.mark.parametrize("bound", ["MAX_RESULTS", "MAX_TAGS"])
