@@ -1,10 +1,11 @@
 """Compare `@depends_on()` with django-cachalot and django-cacheops on django-oscar.
 
-    python tests/benchmarks/bench_shop.py [--only CACHE...]
+    python tests/benchmarks/bench_shop.py [--only CACHE...] [--size 10]
 
 Each cache gets a copy of one shop, and the same visits and writes (`oscar_shop`). A
 page is old if it differs from the shop's without a cache. The CPU time includes that of
-Redis and SQLite. It needs the extra `shop`.
+Redis and SQLite. It needs the extra `shop`. The cache `rows` is meshcache with
+`rows=True`. `--size` multiplies the products, and the pages that are visited.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from uuid import uuid4
 
 from rivals import port_of, redis_process
 
-CACHES = "meshcache", "cachalot", "cacheops"
+CACHES = "meshcache", "rows", "cachalot", "cacheops"
+PHASES = "warm", "a write in 20", "a write in 5"
 
 
 def run_shop(cache: str, folder: Path, *arguments: str) -> str:
@@ -44,15 +46,16 @@ def run_shop(cache: str, folder: Path, *arguments: str) -> str:
         )
 
 
-def compare(caches: list[str], rounds: int) -> dict[str, dict]:
+def compare(caches: list[str], rounds: int, size: int) -> dict[str, dict]:
     """Return the figures of each cache, with its old pages by the write before them."""
     found = {}
     with tempfile.TemporaryDirectory() as path:
         (original := Path(path, "original")).mkdir()
-        run_shop("none", original, "create")
+        run_shop("none", original, "create", f"--size={size}")
         for cache in ("none", *caches):
             folder = Path(shutil.copytree(original, Path(path, cache)))
-            output = run_shop(cache, folder, "visit", f"--rounds={rounds}")
+            arguments = "visit", f"--rounds={rounds}", f"--size={size}"
+            output = run_shop(cache, folder, *arguments)
             found[cache] = json.loads(output)
     right = found["none"]["pages"]
     versions = [tuple(pages) for pages in right.values()]
@@ -68,18 +71,20 @@ def compare(caches: list[str], rounds: int) -> dict[str, dict]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=CACHES, default=CACHES)
+    parser.add_argument("--size", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=6, help="of 20 pages each")
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    found = compare(options.only, 1 if options.quick else 6)
+    found = compare(options.only, 1 if options.quick else options.rounds, options.size)
     if options.json:
         print(json.dumps(found))
         return
-    print("| | old pages | warm: queries | CPU ms | with writes: queries | CPU ms |")
-    print("|---|--:|--:|--:|--:|--:|")
+    print("| | old pages |", *(f"{phase}: queries | CPU ms |" for phase in PHASES))
+    print("|---|--:|" + "--:|--:|" * len(PHASES))
     for cache, figures in found.items():
         cells = [cache, f"{sum(figures['old'].values())} of {figures['compared']}"]
-        for phase in (figures["warm"], figures["with writes"]):
+        for phase in map(figures.get, PHASES):
             cells += f"{phase['queries']:.1f}", f"{phase['ms']:.1f}"
         print("|", " | ".join(cells), "|")
     for cache, figures in found.items():

@@ -56,6 +56,9 @@ def test_a_shop_with_only_depends_on_has_no_old_page_and_few_queries():
 
     assert {} == cached["old"]
     assert cached["warm"]["queries"] < plain["warm"]["queries"] / 10
+    assert {} == figures["rows"]["old"]
+    busy = cached["a write in 5"]["queries"]
+    assert figures["rows"]["a write in 5"]["queries"] < busy / 2
 
 
 def test_a_shop_with_cache_depends_on_has_no_old_page_and_few_renders():

@@ -29,11 +29,12 @@ register = template.Library()
 
 def cache(*models):
     """Return the decorator. Only django-cacheops is told which *models* are read."""
-    if settings.SHOP_CACHE == "meshcache":
+    if settings.SHOP_CACHE in {"meshcache", "rows"}:
         import meshcache
         from meshcache.integrations.django import depends_on
 
-        return lambda function: depends_on()(meshcache.memoize(ttl=3600)(function))
+        follow = depends_on(rows=settings.SHOP_CACHE == "rows")
+        return lambda function: follow(meshcache.memoize(ttl=3600)(function))
     if settings.SHOP_CACHE == "cacheops":
         from cacheops import cached_as
 

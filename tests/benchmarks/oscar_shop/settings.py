@@ -76,7 +76,7 @@ TEMPLATES = [
 ]
 
 if SHOP_CACHE != "none":
-    INSTALLED_APPS += [SHOP_CACHE]
+    INSTALLED_APPS += ["meshcache" if SHOP_CACHE == "rows" else SHOP_CACHE]
 if SHOP_CACHE == "cachalot":
     CACHALOT_CACHE = "redis"
     CACHES["redis"] = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": REDIS}

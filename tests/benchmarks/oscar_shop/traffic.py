@@ -54,10 +54,11 @@ def write_catalogue(numbers, price):
     return str(path)
 
 
-def create():
+def create(size):
     call_command("migrate", verbosity=0)
     call_command("migrate", "oscar_shop", "zero", verbosity=0)
-    call_command("oscar_import_catalogue", write_catalogue(range(1, PRODUCTS + 1), 5))
+    numbers = range(1, size * PRODUCTS + 1)
+    call_command("oscar_import_catalogue", write_catalogue(numbers, 5))
     Country.objects.create(iso_3166_1_a2="GB", name="UK", is_shipping_country=True)
     User.objects.create_superuser("admin")
     sale = Range.objects.create(name="Sale")
@@ -154,7 +155,7 @@ WRITES = {
     "a category in the admin": rename_category_in_admin,
     "a deletion in the admin": delete_product_in_admin,
     "an import by another process": lambda: run_command(
-        "oscar_import_catalogue", write_catalogue((1, 2, 25, PRODUCTS + 1), 9)
+        "oscar_import_catalogue", write_catalogue((1, 2, 25, 1_000_000), 9)
     ),
     "a review": approve_review,
     "an attribute": set_attribute,
@@ -195,30 +196,47 @@ def read_cpu_time():
     return seconds
 
 
-def measure(rounds, writes):
-    """Return the CPU time and the queries of a page, with a write before 20 of them."""
-    seconds, queries, pages = 0.0, [], cycle(PAGES)
+def list_pages(size):
+    """Return `PAGES`, and as many again for each further 60 products."""
+    pages = [*PAGES]
+    for part in range(1, size):
+        pages += (f"/browse/?page={3 * part + page}" for page in (1, 2))
+        pages += f"/browse/1/?page={part + 1}", "/offers/sale/"
+        numbers = part * PRODUCTS + 1, part * PRODUCTS + 2
+        pages += (f"/catalogue/book-{number}_{number}/" for number in numbers)
+    return pages
+
+
+def measure(rounds, size, writes, interval=20):
+    """Return the CPU time and the queries of a page, with a write before *interval*."""
+    seconds = 0.0
+    queries = []
+    pages = cycle(list_pages(size))
 
     def count(execute, sql, *more):
         queries.append(sql)
         return execute(sql, *more)
 
-    for number, write in zip(range(rounds), cycle(writes), strict=False):
-        write(10 + number)
+    for number, write in zip(range(rounds * 20 // interval), cycle(writes)):
+        write(10 + number % 30 + number % size * PRODUCTS)
         client, started = Client(), read_cpu_time()
         with connection.execute_wrapper(count):
-            for url in islice(pages, 20):
+            for url in islice(pages, interval):
                 client.get(url)
                 client.cookies.clear()
         seconds += read_cpu_time() - started
     return {"ms": seconds * 50 / rounds, "queries": len(queries) / 20 / rounds}
 
 
-def visit(rounds):
-    for url in 3 * PAGES:
+def visit(rounds, size):
+    for url in (*PAGES, *PAGES, *list_pages(size)):
         read_page(url)
-    figures = {"warm": measure(rounds, [lambda _: None])}
-    figures["with writes"] = measure(rounds, [check_out, edit_price_in_admin])
+    writes = check_out, edit_price_in_admin
+    figures = {
+        "warm": measure(rounds, size, [lambda _: None]),
+        "a write in 20": measure(rounds, size, writes),
+        "a write in 5": measure(rounds, size, writes, 5),
+    }
     pages = {"nothing": [*map(read_page, PAGES)]}
     for name, write in WRITES.items():
         write()
@@ -230,5 +248,9 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("action", choices=["create", "visit"])
     parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--size", type=int, default=1)
     options = parser.parse_args()
-    create() if options.action == "create" else visit(options.rounds)
+    if options.action == "create":
+        create(options.size)
+    else:
+        visit(options.rounds, options.size)
