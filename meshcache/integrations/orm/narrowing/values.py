@@ -7,6 +7,7 @@ from enum import Enum, StrEnum
 from typing import Final
 from uuid import UUID
 
+_MAX_BITS: Final = 64
 _INTEGER: Final = re.compile(r"-?[0-9]{1,15}")
 """MySQL may compare a longer text as a float."""
 _UUID: Final = re.compile(r"[0-9a-f]{32}")
@@ -32,7 +33,8 @@ def fold_value(comparison: Comparison, value: object) -> str | None:
         # Drivers differ in which text of a subclass they send, such as an enum.
         return _fold_text(comparison, text) if str(value) == text else None
     if comparison is Comparison.INTEGER and isinstance(value, int):
-        return None if isinstance(value, Enum) else str(int(value))
+        is_plain = not isinstance(value, Enum) and value.bit_length() <= _MAX_BITS
+        return str(int(value)) if is_plain else None
     if comparison is Comparison.UUID and isinstance(value, UUID):
         return value.hex
     return None
