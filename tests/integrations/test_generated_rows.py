@@ -20,6 +20,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
 PROGRAMS = {"sqlite": None, "postgresql": "postgres", "mariadb": "mariadbd"}
 
 
+def require_server(database):
+    if PROGRAMS[database] and not find_program(PROGRAMS[database]):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {database}")
+
+
 def run_oracle(*arguments):
     done = subprocess.run(
         [sys.executable, "-m", "tests.integrations.generated_rows", *arguments],
@@ -39,10 +44,19 @@ def test_a_small_run_has_no_wrong_hit():
 @pytest.mark.parametrize("orm", ["django", "sqlalchemy"])
 @pytest.mark.parametrize("database", PROGRAMS)
 def test_three_hosts_with_racing_writers_have_no_wrong_hit(orm, database):
-    if PROGRAMS[database] and not find_program(PROGRAMS[database]):
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {database}")
+    require_server(database)
 
     output = run_oracle(orm, f"--database={database}", "--hosts=3", "--hits=17000")
+
+    assert "\n0 wrong up to" in "\n" + output
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("database", PROGRAMS)
+def test_the_rules_alone_give_no_wrong_hit(database):
+    require_server(database)
+
+    output = run_oracle("bare", f"--database={database}", "--hits=100000")
 
     assert "\n0 wrong up to" in "\n" + output
 
@@ -51,5 +65,5 @@ def test_three_hosts_with_racing_writers_have_no_wrong_hit(orm, database):
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_a_planted_defect_is_found(defect):
     assert "\n1 wrong up to" in run_oracle(
-        "django", "--hits=50000", f"--defect={defect}"
+        "bare", "--hits=500000", f"--defect={defect}"
     )

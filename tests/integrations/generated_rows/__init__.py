@@ -4,4 +4,5 @@
 
 After each commit, every hit is compared with the uncached query. Some commits race with
 each other and with loads. `--defect` plants a fault, which the run must then find.
+`bare` in place of the ORM checks only the rules, without any node.
 """

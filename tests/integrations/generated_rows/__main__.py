@@ -22,6 +22,12 @@ from .tables import create_tables
 QUERIES = 90
 WRITES = 60
 SHARE_OF_RACES = 0.15
+_HOOKS = "meshcache.nodes", "meshcache.integrations.orm.databases.loads", "pymysql"
+MODULES = {
+    "django": (*_HOOKS, "django.db.models"),
+    "sqlalchemy": (*_HOOKS, "sqlalchemy.orm"),
+    "bare": (),
+}
 
 
 @contextmanager
@@ -73,7 +79,7 @@ def play_seed(hosts, seed, totals):
 
 def parse_options():
     parser = argparse.ArgumentParser(description=sys.modules[__package__].__doc__)
-    parser.add_argument("orm", choices=ORMS)
+    parser.add_argument("orm", choices=[*ORMS, "bare"])
     parser.add_argument("--database", choices=RUNNERS, default="sqlite")
     parser.add_argument("--hosts", type=int, default=1)
     parser.add_argument("--hits", type=int, default=5000, help="it ends after so many")
@@ -87,10 +93,8 @@ def main():
     if options.defect:
         plant(options.defect)
     # The hosts are forks, which then need not import these again.
-    orm_module = {"django": "django.db.models", "sqlalchemy": "sqlalchemy.orm"}
-    for module in ("meshcache.nodes", orm_module[options.orm], "pymysql"):
+    for module in MODULES[options.orm]:
         import_module(module)
-    import_module("meshcache.integrations.orm.databases.loads")
     gc.freeze()
     totals = Counter({"wrong hits": 0})
     seed = options.seed
@@ -100,10 +104,13 @@ def main():
     ):
         while totals["hits"] < options.hits and not totals["wrong hits"]:
             create_tables(database, Random(seed))
-            with start_hosts(options, database) as hosts:
-                play_seed(hosts, seed, totals)
+            if options.orm == "bare":  # It is imported after the defect is planted.
+                import_module(".bare", __package__).play_seed(database, seed, totals)
+            else:
+                with start_hosts(options, database) as hosts:
+                    play_seed(hosts, seed, totals)
             seed += 1
-            if 2 * totals["hits"] < totals["loads"]:
+            if 2 * totals["hits"] < totals["loads"] and not totals["wrong hits"]:
                 sys.exit(f"most calls have loaded: {dict(totals)}")
     print(f"{totals['wrong hits']} wrong up to seed {seed - 1}: {dict(totals)}")
     sys.exit(bool(totals["wrong hits"]))

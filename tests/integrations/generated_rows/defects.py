@@ -9,8 +9,12 @@ DEFECTS = {
     "no tags of rows": ("narrowing.queries", "if pattern.shows_rows and", "if 0 and"),
     "no tags of single keys": ("narrowing.queries", "len(values) > 1", "False"),
     "no absent rows": ("narrowing.queries", "yield ABSENT", "pass"),
-    "no entering rows": ("narrowing.writes", "is not None and may_enter", "is 0"),
-    "no leaving rows": ("narrowing.writes", "from _name_old_row(pattern, old)", "()"),
+    "no entering rows": ("narrowing.writes", "and may_enter", "and False"),
+    "no leaving rows": (
+        "narrowing.writes",
+        "from _name_old_row(pattern, old)",
+        "from ()",
+    ),
     "no defaults": ("narrowing.writes", "key.column, UNKNOWN", "key.column"),
     "no replaced parents": ("narrowing.writes", "and not any(", "and None != ("),
     "no offsets": ("narrowing.plans", "scope.select.has_offset or", ""),
@@ -34,9 +38,9 @@ DEFECTS = {
     "no alternatives": ("sql.conditions", "if all(found) else [{}]", "[:1]"),
     "no cases": ("sql.conditions", '= "case", ', "= "),
     "no ranges": ("sql.conditions", "if not is_upper_bound and", "if"),
-    "no upserts": ("sql.edits", 'require("update" not in items', "(0"),
+    "no upserts": ("sql.edits", 'conflict[-2:] == ["do", "nothing"]', "True"),
     "old values stay": ("sql.edits", "old | new", "new | old"),
-    "only the last statement": ("changes", "= earlier + kept", "= kept"),
+    "only the last statement": ("narrowing.writes", "in writes:", "in writes[-1:]:"),
 }
 
 

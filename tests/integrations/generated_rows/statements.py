@@ -7,6 +7,31 @@ import re
 from .tables import COLUMNS, JOINS, KEYS, draw_value, list_writable
 
 _VALUE = re.compile(r"<<(\d+)>>")
+_LEAVES = "SELECT count(*) FROM leaf WHERE"
+_WITH_LEAVES = "SELECT f.id, f.name, l.id FROM farm f LEFT JOIN leaf l ON"
+RARE_FORMS = (
+    "SELECT id FROM leaf WHERE farm_id = {n} AND shelf = {m}",
+    "SELECT id FROM leaf WHERE shelf = {n} OR price = {m}",
+    "SELECT id FROM leaf ORDER BY price DESC, id LIMIT 1",
+    "SELECT id, price AS p FROM leaf ORDER BY p DESC, id LIMIT 1",
+    "SELECT id, price FROM leaf ORDER BY 2 DESC, 1 LIMIT 1",
+    "SELECT id FROM leaf ORDER BY id LIMIT 1 OFFSET {n}",
+    "SELECT id, shelf FROM tin",
+    "SELECT l.id, f.id FROM leaf l JOIN farm f ON l.farm_id = f.id WHERE f.size > {n}",
+    "SELECT f.id FROM tag t JOIN farm f ON t.leaf_id = f.id",
+    (
+        "SELECT f.id, (SELECT count(*) FROM leaf l WHERE l.farm_id = f.id) AS n"
+        " FROM farm f ORDER BY n DESC, f.id DESC LIMIT 1"
+    ),
+    _WITH_LEAVES + " l.shelf = f.id WHERE l.id IS NULL",
+    _WITH_LEAVES + " l.farm_id = f.id AND f.region = {n}",
+    _WITH_LEAVES + " f.name = l.name WHERE f.id = {n}",
+    _LEAVES + " shelf = '0{n}'",
+    _LEAVES + " shelf = 3",
+    _LEAVES + " CASE WHEN 1 = 1 AND shelf = {n} AND 2 = 2 THEN 0 ELSE 1 END = 1",
+    _LEAVES + " 9 BETWEEN 0 AND shelf = 0",
+)
+"""Each needs one rule of the narrowing, and the grammar would seldom arrive at it."""
 
 
 class Generator:
@@ -96,6 +121,9 @@ class Generator:
 
     def draw_query(self):
         """Return the text, its values, and whether the order of its rows counts."""
+        if self._is_due(0.4):
+            first, second = self._random.choices(range(1, 5), k=2)
+            return self._random.choice(RARE_FORMS).format(n=first, m=second), [], False
         table = self._random.choice(["farm", "leaf"] * 4 + ["tag", "tin"])
         self._aliases = 1
         sources = {"t1": table}
@@ -168,7 +196,11 @@ class Generator:
             return self._draw_insert(table)
         key = KEYS[table][0]
         where = f"{key} = {self._draw_value(key)}"
-        if self._is_due(0.35):
+        if self._is_due(0.1):  # It moves the rows that have a value.
+            column = self._random.choice(list_writable(table)[1:])
+            old, new = self._draw_value(column), self._draw_value(column)
+            return f"UPDATE {table} SET {column} = {new} WHERE {column} = {old}"
+        if self._is_due(0.25):
             where = self._draw_condition({"": table})
         if choice < 0.37:
             limit = f"{key} IN {(*self._random.sample(range(1, 12), 4),)}"

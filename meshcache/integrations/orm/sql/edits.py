@@ -139,7 +139,6 @@ def _parse_insert(slots: Slots, names: Items, items: Items) -> _Insert:
     clauses = split_clauses(items, {"on", "returning"})
     conflict = clauses.get("on")
     require(conflict is None or conflict[-2:] == ["do", "nothing"])
-    require("update" not in items)
     has_arrays = False
     match clauses[""]:
         case ["values", *groups]:
