@@ -18,6 +18,7 @@ from meshcache.runtime.metrics.calls import (
     collect_slow_calls,
     describe_delays,
     describe_omissions,
+    identify_call,
     select_slow_calls,
 )
 from meshcache.runtime.metrics.counters import TIERS
@@ -36,6 +37,7 @@ from meshcache.runtime.metrics.figures import (
     merge_counts,
     shorten_name,
 )
+from meshcache.runtime.metrics.hosts import label_hosts, list_reported_dead
 from meshcache.runtime.metrics.replication import (
     describe_unprotected,
     measure_unprotected,
@@ -45,7 +47,7 @@ from meshcache.runtime.metrics.replication import (
 RETENTION: Final = 600.0
 """Seconds of history on the page."""
 MAX_SILENCE: Final = 5.0
-"""Seconds after which a member's last report no longer counts as the present."""
+"""Seconds of missed polls after which a member's last report is no longer shown."""
 MAX_MOMENTS: Final = 1200
 MAX_MEMBERS: Final = 4096
 """With more members than this in the history, departed ones are dropped early."""
@@ -81,7 +83,7 @@ class _MemberHistory:
         self.process = self.zone = ""
         self.is_observer = True
         self.changes = [(min(member.epoch / 1e9, now), State.ALIVE.name.lower())]
-        self.reported_at = now
+        self.missed_since: float | None = None
         self.is_silent = False
         self.count: _Count | None = None
         self.rates: tuple[float, ...] = _ZEROS
@@ -103,10 +105,11 @@ class _MemberHistory:
         while len(self.changes) > 1 and self.changes[1][0] < now - RETENTION:
             del self.changes[0]
 
-    def add_report(self, report: Mapping[str, Any], now: float) -> None:
+    def add_report(self, report: Mapping[str, Any]) -> None:
         """Compute rates from the difference to the previous report."""
         stats = report["stats"]
-        self.reported_at, self.is_silent = now, False
+        self.missed_since = None
+        self.is_silent = False
         self.process = report["process"]
         self.zone = report.get("environment", {}).get("zone", "")
         numbers = (*(stats["reads"][tier] for tier in TIERS), stats["loads"])
@@ -121,14 +124,28 @@ class _MemberHistory:
         self.moving = {name: report[name] for name in ("arriving", "leaving")}
 
     def miss_report(self, now: float) -> None:
-        """Zero the rates of a member that has not reported for a while."""
-        if now - self.reported_at > MAX_SILENCE:
+        """Zero the rates of a member that has missed all polls for a while.
+
+        The time since its last report could be a pause of this process.
+        """
+        if self.missed_since is None:
+            self.missed_since = now
+        if now - self.missed_since >= MAX_SILENCE:
             self.rates, self.is_silent = _ZEROS, True
 
     def mark_departed(self) -> None:
         """Zero the rates of a member that has left or died."""
         self.count, self.rates, self.is_silent = None, _ZEROS, False
         self.moving = {}
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether it is an observer that has gone, or may be a command or dashboard."""
+        if not self.is_observer:
+            return False
+        if self.changes[-1][1] in _GONE or self.process.startswith("meshcache "):
+            return True
+        return not self.process and not self.is_silent
 
 
 @final
@@ -172,6 +189,9 @@ class MetricHistory:
         """
         if table is not self._table:
             self._update_table(now, table)
+        listed = {member.node_id for member in members}
+        dead = list_reported_dead(reports.values(), RETENTION)
+        members = [*members, *(each for each in dead if each.node_id not in listed)]
         self._update_members(now, members, reports, ages or {})
         if self._begun:
             columns = zip(_ZEROS, *(s.rates for s in self._seen.values()), strict=True)
@@ -188,13 +208,26 @@ class MetricHistory:
         self._caches = {host_id: known[host_id] for host_id in host_ids & known.keys()}
         rows = self._dependencies | collect_host_rows(members, reports)
         self._dependencies = {host: rows[host] for host in host_ids & rows.keys()}
-        slow = collect_slow_calls(reports.values())
-        self._delays = describe_delays(slow, host_ids)
-        shown = select_slow_calls(slow, MAX_SLOW_CALLS)
-        self._slow = [call | {"at": now - call["age"]} for call in shown]
-        self._omissions = describe_omissions(reports.values(), len(self._slow))
+        self._update_slow_calls(now, reports, host_ids)
         self._warnings = _list_warnings(reports)
         self._polled_at = now
+
+    def _update_slow_calls(
+        self, now: float, reports: Reports, host_ids: set[bytes]
+    ) -> None:
+        """Take the reported calls, and keep the recent ones that nobody reports now."""
+        members = (seen.member for seen in self._seen.values())
+        reported = collect_slow_calls(reports.values(), members)
+        calls = {
+            identify_call(call): call | {"age": now - call["at"]}
+            for call in self._slow
+            if now - call["at"] < RETENTION
+        }
+        calls |= {identify_call(c): c | {"at": now - c["age"]} for c in reported}
+        slow = sorted(calls.values(), key=lambda call: call["age"])
+        self._delays = describe_delays(slow, host_ids)
+        self._slow = select_slow_calls(slow, MAX_SLOW_CALLS)
+        self._omissions = describe_omissions(reports.values(), len(self._slow))
 
     def _update_table(self, now: float, table: Table) -> None:
         old, self._table = self._table, table
@@ -226,7 +259,7 @@ class MetricHistory:
             if member.state > State.SUSPECT:
                 seen.mark_departed()
             elif member.node_id in reports:
-                seen.add_report(reports[member.node_id], now)
+                seen.add_report(reports[member.node_id])
             else:
                 seen.miss_report(now)
         self._drop_departed(now, {(m.node_id, m.epoch) for m in members})
@@ -248,6 +281,7 @@ class MetricHistory:
             if seen.changes[-1][1] not in _GONE:
                 # It was replaced or removed between two polls.
                 seen.changes.append((self._polled_at, "dead"))
+                seen.member = seen.member._replace(state=State.DEAD)
                 seen.mark_departed()
             too_many = len(self._seen) > MAX_MEMBERS
             if too_many or seen.changes[-1][0] < now - RETENTION:
@@ -278,10 +312,11 @@ class MetricHistory:
         table = self._table
         if table is None:
             return {"members": [], "moments": [], "hottest": [], "table": None}
+        labels = label_hosts(seen.member for seen in self._seen.values())
         members = [
-            self._format_member(seen)
+            self._format_member(seen, labels[seen.member.host_id.hex()])
             for seen in self._seen.values()
-            if not (seen.is_observer and seen.changes[-1][1] in _GONE)
+            if not seen.is_hidden
         ]
         members.sort(
             key=lambda row: (row["state"] in _GONE, row["home"], row["started"])
@@ -330,13 +365,13 @@ class MetricHistory:
             found[name] = {"rows": rows[:MAX_DEPENDENCY_ROWS], "total": len(rows)}
         return found
 
-    def _format_member(self, seen: _MemberHistory) -> dict[str, Any]:
+    def _format_member(self, seen: _MemberHistory, host: str) -> dict[str, Any]:
         member = seen.member
         return {
             "id": member.node_id.hex(),
-            "name": seen.process or member.name,
+            "name": seen.process or f"process at {member.address}",
             "address": member.address,
-            "host": member.host,
+            "host": host,
             "zone": seen.zone,
             "home": member.host_id.hex(),
             "role": "node" if member.weight else "client",

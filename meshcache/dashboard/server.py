@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
 from hmac import compare_digest
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import active_count
@@ -22,6 +23,11 @@ class _Request(BaseHTTPRequestHandler):
 
     timeout = 10.0
     server: Server
+
+    def handle(self) -> None:
+        """Answer the request. A page stops waiting while this process is paused."""
+        with suppress(ConnectionError):
+            super().handle()
 
     def do_GET(self) -> None:
         """Send the response."""

@@ -43,6 +43,11 @@ class Stock(models.Model):  # noqa: DJ008
         app_label = "shop"
 
 
+class Notice(models.Model):  # noqa: DJ008
+    class Meta:
+        app_label = "shop"
+
+
 @depends_on(Product, arguments=lambda product: (product.pk,))
 @meshcache.memoize(name="shop:product_card")
 def product_card(pk: int) -> str:
@@ -55,10 +60,17 @@ def category_page(number: int) -> list[str]:
     return [str(translation.get_language()), *cards]
 
 
+@depends_on()
+@meshcache.memoize(name="shop:offer")
+def offer(pk: int) -> tuple[int, int]:
+    return Stock.objects.get(pk=pk).count, Notice.objects.count()
+
+
 def create() -> None:
     with connection.schema_editor() as editor:
         editor.create_model(Product)
         editor.create_model(Stock)
+        editor.create_model(Notice)
     Product.objects.bulk_create(Product(pk, f"secret tea {pk}") for pk in range(200))
     Stock.objects.bulk_create(Stock(pk, 1000) for pk in range(200))
 
@@ -80,6 +92,16 @@ def sell() -> None:
 
 def rename() -> None:
     Product(3, "another secret tea").save()
+
+
+def trade(rounds: str) -> None:
+    """Write the stock 20 times as often as the notices, and read both in between."""
+    for step in range(20 * int(rounds)):
+        for pk in 1, 2, 3:
+            offer(pk)
+        sell()
+        if step % 20 == 10:
+            Notice.objects.create()
 
 
 def serve() -> None:

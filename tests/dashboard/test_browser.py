@@ -153,7 +153,9 @@ def test_changes_and_slow_calls_fit_a_phone_with_a_long_name(open_page, pair):
 
     row = page.locator("#changes tr", has_text=cache.name)
     playwright.expect(row.locator("td").nth(4)).to_have_text("77")
-    playwright.expect(page.locator("#delays")).to_contain_text("<web-2> has kept 1")
+    playwright.expect(page.locator("#delays")).to_contain_text(
+        f"{slow.address} has kept 1"
+    )
     assert "kept others waiting" in page.inner_text("#news")
     assert cache.name in page.inner_text("#slow")
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
@@ -199,19 +201,16 @@ def test_long_names_that_differ_at_their_ends_look_different(open_page, pair, na
     assert names.evaluate_all("all => all.every(e => e.scrollHeight <= e.clientHeight)")
 
 
-def test_only_hosts_that_run_together_are_numbered(open_page):
-    labels = open_page().evaluate("""() => {
-        const show = (...homes) => {
-            state.members = homes.map(home => ({ ...members[0], host: "web-b", home }));
-            return groupHosts().map(host => host.label);
-        };
-        const members = state.members;
-        const labels = [show("1"), show("2"), show("2", "3"), show("3")];
-        state.members = members;
-        return labels;
-    }""")
+def test_a_cache_without_reads_is_last_by_hit_ratio(open_page, pair):
+    pair[0].cache("unread").set(1, 1)
+    pair[0].cache("read").get(1)
+    page = open_page()
 
-    assert [["web-b"], ["web-b"], ["web-b · 1", "web-b · 2"], ["web-b"]] == labels
+    for _ in "descending", "ascending":
+        page.click("#columns [data-key=ratio]")
+        ratios = page.locator("#caches td:nth-child(2)")
+        playwright.expect(ratios.last).to_have_text("\N{EN DASH}")
+        playwright.expect(ratios.first).to_contain_text("%")
 
 
 def test_an_address_with_a_password_shows_the_data(browser, full_solo):

@@ -120,5 +120,6 @@ def test_the_page_names_the_table(observer, browser, serve, width):
 
         assert ("shop:product_card", "shop_stock", "20") == (loss[0], *loss[-2:])
         assert ("shop_stock", "2") == (table[0], table[-1])
+        assert "memoize|" not in page.inner_text("#tables")
         assert "language" in page.inner_text("#scopes")
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

@@ -10,6 +10,7 @@ from meshcache.dashboard.history import COUNTED, RETENTION, MetricHistory
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
 from meshcache.placement.placement import Placement
+from meshcache.runtime.metrics.hosts import encode_dead
 
 NOTHING = dict.fromkeys(("near", "host", "peer", "fill", "local", "miss"), 0)
 
@@ -70,10 +71,81 @@ def test_a_member_that_stays_silent_has_no_rates(table):
     history = MetricHistory()
     history.add(100.0, [ANN], table, told(ANN))
     history.add(101.0, [ANN], table, told(ANN, 1.0, reads=50))
+    history.add(102.0, [ANN], table, {})
     history.add(107.0, [ANN], table, {})
 
-    assert [50, 0] == [moment[1] for moment in all_of(history)["moments"]]
+    assert [50, 50, 0] == [moment[1] for moment in all_of(history)["moments"]]
     assert all_of(history)["members"][0]["is_silent"]
+
+
+def test_a_pause_of_the_dashboard_is_no_silence_of_the_members(table):
+    history = MetricHistory()
+    history.add(100.0, [ANN], table, told(ANN))
+    history.add(101.0, [ANN], table, told(ANN, 1.0, reads=50))
+    history.add(121.0, [ANN], table, {})
+    history.add(122.0, [ANN], table, told(ANN, 22.0, reads=1100))
+
+    assert [50, 50, 50] == [moment[1] for moment in all_of(history)["moments"]]
+
+
+@pytest.mark.parametrize(("age", "count"), [(12, 1), (RETENTION + 1, 0)])
+def test_a_recent_death_from_before_the_first_poll_is_shown(table, age, count):
+    history, reports = MetricHistory(), told(ANN)
+    facts = {"deaths": {BOB.node_id.hex(): age}, "dead": [encode_dead(BOB)]}
+    reports[ANN.node_id]["environment"] = facts
+
+    history.add(1000.0, [ANN], table, reports)
+
+    rows = all_of(history)["members"][1:]
+    shown = [(row["name"], row["host"], row["changes"][-1]) for row in rows]
+    assert [("process at h:2", "vm at h:2", (988, "dead"))] * count == shown
+
+
+@pytest.mark.parametrize(("process", "count"), [("meshcache 7", 0), ("celery 7", 1)])
+def test_another_dashboard_is_no_member(table, process, count):
+    history, observer = MetricHistory(), ANN._replace(weight=0)
+    reports = told(observer)
+    reports[ANN.node_id]["process"] = process
+
+    history.add(100.0, [observer], table, reports)
+
+    assert count == len(all_of(history)["members"])
+
+
+def tell_slow_calls(*calls):
+    usual = {"seconds": 0.6, "host": "vm at h:9", "host_id": BOB.host_id.hex()}
+    slow = [usual | {"hash": f"{place}"} | call for place, call in enumerate(calls)]
+    return {node_id: each | {"slow": slow} for node_id, each in told(ANN).items()}
+
+
+@pytest.mark.parametrize(("name", "label"), [("vm", "vm at h:2"), ("web", "web")])
+def test_a_host_has_one_label_in_members_slow_calls_and_delays(table, name, label):
+    history, reports = (
+        MetricHistory(),
+        tell_slow_calls({"age": 1, "waited_for": "owner"}),
+    )
+    workers = [each._replace(host=name) for each in (member(10, store=2), BOB)]
+
+    history.add(100.0, [ANN, *workers], table, reports)
+
+    shown, home = all_of(history), BOB.host_id.hex()
+    assert {label} == {row["host"] for row in shown["members"] if row["home"] == home}
+    assert [label] == [call["host"] for call in shown["slow"]]
+    assert shown["delays"][home].startswith(f"{label} has kept")
+
+
+def test_a_slow_call_outlasts_its_killed_worker_for_the_displayed_period(table):
+    history, reports = (
+        MetricHistory(),
+        tell_slow_calls({"age": 1, "waited_for": "load"}),
+    )
+    for now in 99.0, 100.0:
+        history.add(now, [ANN, BOB], table, reports)
+
+    history.add(110.0, [BOB], table, told(BOB))
+    assert [11] == [call["age"] for call in all_of(history)["slow"]]
+    history.add(100.0 + RETENTION, [BOB], table, told(BOB))
+    assert [] == all_of(history)["slow"]
 
 
 @pytest.mark.parametrize(("own", "others"), [(120, 0), (1, 120)])
@@ -175,7 +247,7 @@ def test_partitions_that_changed_hosts_are_counted(table):
 
 def test_departed_observers_are_hidden_but_drained_nodes_are_not(table):
     history, observer = MetricHistory(), ANN._replace(weight=0)
-    history.add(100.0, [observer, BOB], table, {})
+    history.add(100.0, [observer, BOB], table, told(observer))
     assert 2 == len(all_of(history)["members"])
 
     gone = [m._replace(weight=0, state=State.LEFT) for m in (observer, BOB)]
@@ -219,8 +291,7 @@ def test_backups_are_complete_only_while_every_host_says_so(table):
 def test_a_burst_of_slow_calls_hides_no_other_cause(table):
     burst = [{"age": n, "waited_for": "owner", "host_id": "bb"} for n in range(48)]
     earlier = {"age": 60, "waited_for": "load", "host_id": "bb"}
-    slow = [call | {"seconds": 0.6, "host": "vm"} for call in (earlier, *burst)]
-    reports = {node_id: each | {"slow": slow} for node_id, each in told(ANN).items()}
+    reports = tell_slow_calls(earlier, *burst)
     history = MetricHistory()
 
     history.add(100.0, [ANN], table, reports)

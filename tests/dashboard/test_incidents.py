@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from meshcache.cli import main
 from meshcache.membership.machine import Swim
+from tests.dashboard.shops import run_worker
 from tests.processes.conftest import Agents
 
 expect = pytest.importorskip("playwright.sync_api").expect
@@ -151,6 +152,73 @@ def test_a_wait_for_a_load_is_listed_above_the_calls_of_an_earlier_pause(
             assert 30 == page.locator("#slow tr").count()
             assert re.match(r"Showing 30 of \d+ slow", page.inner_text("#slow-note"))
     assert "newest first" in CliRunner().invoke(main, ["status", "--slow"]).stderr
+
+
+@pytest.mark.release
+def test_the_first_wait_of_a_stopped_worker_is_shown_through_a_later_pause(
+    agents, open_pages, until
+):
+    waiter, loader, *siblings = agents.start(5, hosts=2, request_timeout=5)
+    far = loader.ask("about")
+    callers = [*siblings[::2]]
+    owners = {k: callers[0].ask("owner_of", "slow", k, 2) for k in range(300, 340)}
+    near = {each.ask("about")["node_id"] for each in (waiter, *callers)}
+    key = next(key for key, owner in owners.items() if owner in near)
+    loader.tell("call", "slow", key, 2)
+    until(lambda: agents.loads()[str(key)])
+    waiter.ask("call", "slow", key, 2)
+    waiter.ask("stop")
+    for caller in callers:
+        caller.ask("call", "by_caller", 0)
+    with loader.stopped(), siblings[1].stopped():
+        for first, caller in zip((100, 200), callers, strict=True):
+            caller.tell("load", "by_caller", [*range(first, first + 60)], 60)
+        time.sleep(0.6)
+    for caller in callers:
+        caller.answer()
+
+    with run_dashboard() as (_, url):
+        for page in open_pages(url):
+            expect(page.locator("#slow tr")).to_have_count(30, timeout=PATIENCE_MS)
+            wait = page.locator("#slow tr", has=page.locator("[title$='|slow']"))
+            expect(wait.filter(has_text="load")).to_have_count(1)
+            label = wait.filter(has_text="load").locator("td:nth-child(4) small")
+            assert far["address"].partition(":")[0] in label.inner_text()
+            assert label.inner_text().partition(",")[0] in page.inner_text("#hosts")
+
+
+@pytest.mark.release
+def test_a_dashboard_shows_a_death_from_before_its_start_but_no_other_dashboard(
+    agents, open_pages, until
+):
+    survivor, victim = agents.start(2, hosts=2)
+    address = victim.ask("about")["address"]
+    victim.kill()
+    until(lambda: 1 == len(survivor.ask("about")["alive"]), 30)
+    time.sleep(12)  # Gossip about the death has ended by then.
+
+    with run_dashboard(), run_dashboard() as (_, url):
+        pages = open_pages(url)
+        death = rf"^1 member on 1 host; 1 member on \S+ at {address} died in the last"
+        expect_status(pages, re.compile(death), "bad")
+        for page in pages:
+            assert f"process at {address}" in page.inner_text("#members .gone")
+
+
+@pytest.mark.release
+def test_a_late_dashboard_blames_the_busy_table(agents, tmp_path, open_pages):
+    pytest.importorskip("django")
+    with run_worker(tmp_path, "web-1") as worker:
+        worker("create")
+        worker("trade 6")
+
+        with run_dashboard() as (_, url):
+            for page in open_pages(url):
+                losses = page.locator("#losses tr")
+                expected = re.compile(r"shop:offer.*shop_stock\s*360$")
+                expect(losses).to_have_text([expected], timeout=PATIENCE_MS)
+                notices = page.locator("#tables tr", has_text="shop_notice")
+                expect(notices.locator("td").last).to_have_text("6")
 
 
 def test_a_dashboard_that_hangs_or_restarts_leaves_no_page_looking_live(

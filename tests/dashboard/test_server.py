@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from contextlib import contextmanager
 from threading import Event, Thread
 from urllib.request import urlopen
@@ -11,6 +12,7 @@ import pytest
 
 from meshcache import ConfigError
 from meshcache.config.address import parse
+from meshcache.dashboard.pages import Pages, Watch
 from meshcache.dashboard.server import Server
 
 
@@ -65,3 +67,17 @@ def test_an_address_in_use_is_an_error_with_a_remedy(serve, full_solo):
         taken = parse(url.removeprefix("http://").rstrip("/"))
         with pytest.raises(ConfigError, match="choose another address with --bind"):
             Server(taken._replace(host="127.0.0.1"), None)
+
+
+def test_a_request_whose_browser_has_gone_is_dropped_in_silence(solo, capsys):
+    watch = Watch(lambda: solo)
+    ours, theirs = socket.socketpair()
+    with theirs:
+        theirs.sendall(b"GET / HTTP/1.0\r\n\r\n")
+
+    with Server(
+        parse("127.0.0.1:0", any_port=True), Pages(watch, names=False, public=True)
+    ) as server:
+        server.process_request_thread(ours, ("127.0.0.1", 1))
+
+    assert "" == capsys.readouterr().err

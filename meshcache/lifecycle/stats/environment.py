@@ -15,6 +15,7 @@ from meshcache.config.capacity import DefaultSize
 from meshcache.forks import delay_forks
 from meshcache.host.memory import read_free_memory
 from meshcache.model import State
+from meshcache.runtime.metrics.hosts import encode_dead
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tags import list_requested_tags
 from meshcache.transport.identity import create_compiled_context
@@ -51,11 +52,14 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
     }
 
 
-def list_deaths(runtime: Runtime) -> dict[str, float]:
-    """Return the seconds since the latest deaths that a node knows of, by node id."""
+def describe_deaths(runtime: Runtime) -> dict[str, Any]:
+    """Return the latest `dead` members, and the seconds since their `deaths` by id."""
     dead = (member for member in runtime.members() if member.state is State.DEAD)
-    ages = ((runtime.measure_state_age(m), m.node_id.hex()) for m in dead)
-    return {node_id: round(age, 1) for age, node_id in nsmallest(MAX_DEATHS, ages)}
+    latest = nsmallest(MAX_DEATHS, ((runtime.measure_state_age(m), m) for m in dead))
+    return {
+        "dead": [encode_dead(member) for _, member in latest],
+        "deaths": {member.node_id.hex(): round(age, 1) for age, member in latest},
+    }
 
 
 def lacks_openssl(config: Config) -> bool:

@@ -119,7 +119,7 @@ def encode_report(
 ) -> bytes:
     """Return the report as JSON."""
     report = {
-        "process": f"{find_program_name(sys.argv)} {os.getpid()}",
+        "process": name_process(),
         "at": monotonic(),
         "stats": stats,
         "caches": caches,
@@ -130,6 +130,11 @@ def encode_report(
         **describe_moves(floors),
     }
     return json.dumps(report).encode()
+
+
+def name_process() -> str:
+    """Return this process's program and pid."""
+    return f"{find_program_name(sys.argv)} {os.getpid()}"
 
 
 def find_program_name(arguments: Sequence[str]) -> str:

@@ -15,6 +15,8 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.counters import Counters, counter
 from meshcache.host.cpu import Shortage
 from meshcache.logs import Logger
+from meshcache.model import Member
+from meshcache.runtime.metrics.hosts import label_hosts
 from meshcache.runtime.metrics.shortages import explain_wait, read_shortages
 
 OPERATIONS: Final = "read", "write", "load", "invalidate"
@@ -136,20 +138,38 @@ class CallLog:
         return {"calls": calls, "slow": self._counts.copy()}
 
 
-def collect_slow_calls(reports: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def collect_slow_calls(
+    reports: Iterable[Mapping[str, Any]], members: Iterable[Member] = ()
+) -> list[dict[str, Any]]:
     """Return the slow logs in members' reports as one, newest first.
 
-    `short_of_cpu` says why the host that a call waited for lacked CPU then, if it did.
+    A `host` among the *members* gets its label. `short_of_cpu` says why the host that a
+    call waited for lacked CPU then, if it did.
     """
-    calls, by_host = list[dict[str, Any]](), dict[str, list[Shortage]]()
+    found: list[dict[str, Any]] = []
+    earlier: dict[object, dict[str, Any]] = {}
+    by_host: dict[str, list[Shortage]] = {}
     for report in reports:
-        calls += (c | {"process": report["process"]} for c in report.get("slow", ()))
+        found += (c | {"process": report["process"]} for c in report.get("slow", ()))
+        # Each process of a host reports the calls of those that have stopped.
+        for call in report.get("environment", {}).get("earlier_slow", ()):
+            earlier[identify_call(call)] = call
         if shortages := read_shortages(report):
             by_host.setdefault(report["environment"]["host_id"], []).extend(shortages)
+    labels = label_hosts(members)
+    calls: list[dict[str, Any]] = [
+        call | {"host": labels.get(call["host_id"], call.get("host"))}
+        for call in (*found, *earlier.values())
+    ]
     for call in calls:
         shortages = by_host.get(call["host_id"], [])
         call["short_of_cpu"] = explain_wait(shortages, call["age"], call["seconds"])
     return sorted(calls, key=lambda call: call["age"])
+
+
+def identify_call(call: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return what is equal in all reports of one slow call."""
+    return call["process"], call["seconds"], call["hash"]
 
 
 def select_slow_calls(calls: list[dict[str, Any]], limit: int) -> list[dict[str, Any]]:
