@@ -47,6 +47,7 @@ class Deletion:
 _pending: Final = ContextVar[WeakValueDictionary[bytes, Deletion] | None](
     "meshcache_deletions", default=None
 )
+get_deletions: Final = _pending.get
 _marked: Final[dict[tuple[bytes, str, int], float]] = {}
 """When this process has marked each shape, by the id of its node and the cache."""
 

@@ -110,11 +110,10 @@ def read_followed(
     entries = yield from read_entries(region, runtime, keys)
     load, family = get_dependent(), find_family(region.name)
     for name, cached in zip(names, entries, strict=True):
-        if cached is not None:
-            inherit_rest(cached.got)
-        elif load is not None and load.given is not None:
+        if cached is None and load is not None and load.given is not None:
             load.given.missed.add(family.make_tag(name))
             load.add_calls((family.whole, family.make_tag(_ABSENT + name)), version)
+    inherit_rest(*(cached.got for cached in entries if cached is not None))
     return entries
 
 
@@ -155,11 +154,11 @@ def _select(
     is_fill: bool = False,
 ) -> list[bytes]:
     """Return the keys with those *shapes*. Those with a loader never miss one."""
-    numbers = (find_shape(region, key) for key in keys)
     return [
         key
-        for key, shape in zip(keys, numbers, strict=True)
-        if shape in shapes or (not is_fill and shape + MAX_SHAPES in shapes)
+        for key in keys
+        if (shape := find_shape(region, key)) in shapes
+        or (not is_fill and shape + MAX_SHAPES in shapes)
     ]
 
 

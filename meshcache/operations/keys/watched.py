@@ -8,7 +8,7 @@ from inspect import iscoroutinefunction
 from typing import Any, TypeVar
 
 from meshcache.clock import monotonic
-from meshcache.operations.keys.deletions import cancel_deletes
+from meshcache.operations.keys.deletions import cancel_deletes, get_deletions
 from meshcache.operations.keys.following import (
     abandon_readers,
     follow_keys,
@@ -26,6 +26,11 @@ from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Change, Status, Verb, When
 
 Result = TypeVar("Result")
+
+
+def is_watched(region: Region, key: bytes) -> bool:
+    """Return False if `finish_write` has nothing to do for a full key."""
+    return bool(get_deletions()) or may_be_followed(region, (key,))
 
 
 def finish_write(
@@ -59,6 +64,8 @@ def _finish_one(
 ) -> Steps[None] | None:
     # The value that a load has read may have been evicted before its delete.
     if result.status is not Status.HIT and item.when != When.ANYTHING:
+        return None
+    if not is_watched(region, item.key):
         return None
     return finish_write(region, runtime, {item.key: item.value or None})
 
