@@ -26,7 +26,6 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic, time_ns, version_at
-from meshcache.codec.envelope import EVERY_TABLE
 from meshcache.codec.families import find_family, get_shared_bits
 from meshcache.hashing import split_region
 from meshcache.host.counters import MAX_DEPENDENCIES
@@ -66,9 +65,13 @@ invalidations of a table. That of a scope only shows that the function has it.
 """
 
 
+_Fields: TypeAlias = tuple[str, ReadCounters, int, float, tuple[int, ...]]
+"""Those of a `_Result` before its tags."""
+
+
 @final
 @dataclass(slots=True, eq=False)
-class LoadedResult:
+class _Result:
     """A result that has more *tags* than the *declared* ones.
 
     Attributes:
@@ -96,8 +99,9 @@ class DependencyLog:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._lock = RLock()
-        self._results: dict[int, LoadedResult] = {}
-        self._replaced: deque[LoadedResult] = deque(maxlen=MAX_RESULTS)
+        self._results: dict[int, _Result] = {}
+        self._replaced: deque[_Result] = deque(maxlen=MAX_RESULTS)
+        self._queued: deque[tuple[int, _Fields, Sequence[int]]] = deque()
         self._new_tags = 0
         self._has_new = False
         self._checked = 0
@@ -105,19 +109,27 @@ class DependencyLog:
         self._last_marks: dict[Source, int] = {}
         self._rows: dict[str, int] = {}
 
-    def follow(self, hashed: int, result: LoadedResult, is_refresh: object) -> None:
-        """Follow the new result of a key. The key was empty, unless it *is_refresh*."""
+    def follow(
+        self, hashed: int, fields: _Fields, tags: Sequence[int], *, is_refresh: bool
+    ) -> None:
+        """Follow a result under `depends_on`, and count the last one of its key."""
+        result = _Result(*fields, array("Q", tags))
         if (last := self._results.pop(hashed, None)) is not None:
-            if is_refresh or EVERY_TABLE not in result.tags:
+            self._new_tags -= len(last.tags)
+            if is_refresh:
                 self._replaced.append(last)
             else:
-                self._new_tags -= len(last.tags)
                 result.follows_delete = self._count_missing(last)
         if self._new_tags < MAX_TAGS and len(self._results) < 2 * MAX_RESULTS:
-            self._new_tags += len(result.tags)
-            result.tags = array("Q", result.tags)
+            self._new_tags += len(tags)
             self._results[hashed] = result
             self._has_new = True
+
+    def follow_later(self, hashed: int, fields: _Fields, tags: Sequence[int]) -> None:
+        """Queue any other result for `collect`, so that its miss pays less."""
+        if len(self._queued) < MAX_RESULTS and self._new_tags < MAX_TAGS:
+            self._new_tags += len(tags)
+            self._queued.append((hashed, fields, array("Q", tags)))
 
     def count_invalidation(self, table: str) -> None:
         """Count a commit that has written a table which loads have read."""
@@ -139,19 +151,27 @@ class DependencyLog:
         """Count the results that have been invalidated since; return all counts."""
         with self._lock:
             newest = max(self._shared.tag_version, self._shared.clear_version)
-            if self._has_new or newest != self._checked:
+            if self._has_new or self._queued or newest != self._checked:
                 self._has_new = False
                 self._new_tags = 0
-                replaced = [
-                    self._replaced.popleft() for _ in range(len(self._replaced))
-                ]
+                replaced = self._take_queues()
                 self._add_sources([*replaced, *self._results.copy().values()])
                 self._count_losses(replaced)
                 self._drop_oldest()
                 self._checked = newest
             return self._rows.copy()
 
-    def _add_sources(self, results: list[LoadedResult]) -> None:
+    def _take_queues(self) -> list[_Result]:
+        """Follow the queued results; return those that newer ones have replaced."""
+        replaced = [self._replaced.popleft() for _ in range(len(self._replaced))]
+        for _ in range(len(self._queued)):
+            hashed, fields, tags = self._queued.popleft()
+            if (last := self._results.pop(hashed, None)) is not None:
+                replaced.append(last)
+            self._results[hashed] = _Result(*fields, tags)
+        return replaced
+
+    def _add_sources(self, results: list[_Result]) -> None:
         by_region = defaultdict[str, set[int]](set)
         for result in results:
             if result.is_new:
@@ -165,7 +185,7 @@ class DependencyLog:
                 assert source is not None
                 self._add(_make_key(region, source), 0)
 
-    def _count_losses(self, replaced: list[LoadedResult]) -> None:
+    def _count_losses(self, replaced: list[_Result]) -> None:
         followed = self._results.copy()
         results = [*replaced, *followed.values()]
         tags = set[int]().union(*(result.tags for result in results))
@@ -180,7 +200,7 @@ class DependencyLog:
             if (own or result.expires <= now) and self._remove(hashed, result):
                 self._count_loss(result, own)
 
-    def _remove(self, hashed: int, result: LoadedResult) -> bool:
+    def _remove(self, hashed: int, result: _Result) -> bool:
         """Stop following a result; return False if a load has just replaced it."""
         found = self._results.pop(hashed, None)
         if found is not None and found is not result:
@@ -206,19 +226,19 @@ class DependencyLog:
             if version < read_bound(tag) and table.covers(version, (tag,))
         }
 
-    def _list_tags(self, result: LoadedResult) -> Sequence[int]:
+    def _list_tags(self, result: _Result) -> Sequence[int]:
         """Return the tags of a result, and after a clear those that date it."""
         if self._shared.covers_key(result.version, result.region.encode() + b"\0"):
             return *result.tags, *_list_clear_tags(result.region)
         return result.tags
 
     def _select_marks(
-        self, result: LoadedResult, marks: Mapping[int, int]
+        self, result: _Result, marks: Mapping[int, int]
     ) -> dict[int, int]:
         tags = marks.keys() & self._list_tags(result)
         return {tag: marks[tag] for tag in tags if marks[tag] >= result.version}
 
-    def _count_missing(self, result: LoadedResult) -> bool:
+    def _count_missing(self, result: _Result) -> bool:
         """Count a result whose key was found empty; return whether it was deleted."""
         if marks := self._read_marks(self._list_tags(result), result.version):
             self._count_loss(result, marks)
@@ -230,7 +250,7 @@ class DependencyLog:
         self._add(_make_key(result.region, source), 1)
         return True
 
-    def _count_loss(self, result: LoadedResult, marks: Mapping[int, int]) -> None:
+    def _count_loss(self, result: _Result, marks: Mapping[int, int]) -> None:
         """Count a result for the likeliest of the invalidations that have hit it."""
         end = _find_last_version(result)
         by_mark = defaultdict[int, set[Source]](set)
@@ -267,13 +287,13 @@ def _list_clear_tags(region: str) -> tuple[int, int]:
     return find_family(region).whole, find_family(split_region(region)[0]).whole
 
 
-def _find_last_version(result: LoadedResult) -> float:
+def _find_last_version(result: _Result) -> float:
     """Return the version of the moment at which a result has expired, if it has."""
     seconds = monotonic() - result.expires
     return version_at(time_ns() - int(seconds * 1e9)) if seconds > 0 else NEVER
 
 
-def _find_cause(result: LoadedResult, tag: int) -> Source | None:
+def _find_cause(result: _Result, tag: int) -> Source | None:
     """Return what an invalidated tag stands for; None for the call's `invalidate`."""
     of_function, of_cache = _list_clear_tags(result.region)
     if tag == of_cache:
