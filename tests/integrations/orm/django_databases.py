@@ -415,3 +415,22 @@ def test_a_task_whose_router_queries_gets_its_own_tenant_s_row():
 
     for name in TENANTS * 2:
         assert TENANTS.index(name) == Context().run(async_to_sync(ask_price), name)
+
+
+# --- given rows ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_query_set", [False, True])
+def test_a_row_of_another_schema_does_not_abort_the_transaction(is_query_set):
+    @depends_on(rows=True)
+    @meshcache.memoize(name="given", key=lambda _: 0)
+    def describe(rows):
+        return len(rows) if is_query_set else rows[0].price
+
+    rows = Tea.objects.all()
+    fetched = [*rows]
+
+    with transaction.atomic():
+        run("SET LOCAL search_path = pg_catalog")
+        assert (1 if is_query_set else 5) == describe(rows if is_query_set else fetched)
+        run("SELECT 1")

@@ -5,7 +5,9 @@
 from __future__ import annotations
 
 import gc
+import pickle
 import tempfile
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import django
@@ -14,6 +16,7 @@ from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, models, transaction
+from django.db.migrations.state import ModelState, ProjectState
 from django.http import HttpResponse
 from django.template import Context, Template, engines
 from django.template.response import TemplateResponse
@@ -61,8 +64,52 @@ class Tea(models.Model):
         return float(self.price)
 
 
+class Opaque:
+    def __init__(self, text):
+        self.text = text
+
+
+class Vector(Opaque):
+    __hash__ = None
+
+    def __eq__(self, other):
+        raise ValueError("the truth value of an array is ambiguous")
+
+
+class ObjectField(models.Field):
+    def __init__(self, kind):
+        super().__init__()
+        self.kind = kind
+
+    def db_type(self, connection):
+        return "text"
+
+    def from_db_value(self, value, *_):
+        return self.kind(value)
+
+    def get_db_prep_value(self, value, connection, **_):
+        return value.text if isinstance(value, Opaque) else value
+
+
+class Blend(models.Model):
+    id = models.AutoField(primary_key=True)
+    opaque = ObjectField(Opaque)
+    vector = ObjectField(Vector)
+
+    class Meta:
+        app_label = "meshcache"
+
+
 with connection.schema_editor() as editor:
     editor.create_model(Tea)
+    editor.create_model(Blend)
+
+
+@depends_on()
+@meshcache.memoize(identity="code", key=lambda *_: 0)
+def inspect(given, read):
+    loads.append("inspect")
+    return read(given)
 
 
 @depends_on()
@@ -96,6 +143,15 @@ async def show_async(request):
     from asgiref.sync import sync_to_async
 
     return await sync_to_async(show)(request)
+
+
+def add_vary(get_response):
+    def respond(request):
+        response = get_response(request)
+        response["Vary"] = "Cookie"
+        return response
+
+    return respond
 
 
 def fail(request):
@@ -215,6 +271,87 @@ def test_an_async_result_that_has_a_given_row_follows_it():
     assert 3 == read()
 
 
+@pytest.mark.parametrize("name", ["opaque", "vector"])
+def test_a_value_without_a_usable_comparison_is_confirmed(name):
+    key = Blend.objects.create(opaque="a", vector="a").pk
+
+    def read(row=None):
+        row = row or Blend.objects.get(pk=key)
+        return inspect(row, lambda row: getattr(row, name).text)
+
+    assert (["a", "a"], ["inspect"]) == ([read(), read()], loads)
+    old = Blend.objects.get(pk=key)
+    Blend.objects.update(**{name: "b"})
+    assert ["a", "b"] == [read(old), read()]
+
+
+def test_an_unpickled_query_set_is_not_taken_for_a_fresh_one_with_its_id():
+    inspect(Tea.objects.all(), len)
+    pickled = pickle.dumps(Tea.objects.all())
+    Tea.objects.create(price=1)
+    fresh = [Tea.objects.all() for _ in range(200)]
+    ids = {id(rows) for rows in fresh if rows}
+    del fresh
+    copies = [pickle.loads(pickled) for _ in range(200)]
+
+    inspect(next(rows for rows in copies if id(rows) in ids), len)
+
+    assert 3 == inspect(Tea.objects.all(), len)
+
+
+def test_a_result_follows_an_annotation_of_raw_sql():
+    sql = "select id, (select count(*) from meshcache_tea) total from meshcache_tea"
+
+    def read():
+        return inspect(Tea.objects.raw(sql)[0], lambda tea: tea.total)
+
+    assert [2, 2, 2] == [read(), read(), read()]
+    Tea.objects.create(price=1)
+    assert 3 == read()
+
+
+def test_a_call_on_an_event_loop_is_told_why_it_has_no_hits(caplog):
+    @depends_on()
+    @meshcache.memoize(identity="code", key=lambda tea: tea.pk)
+    def get_views(tea):
+        return tea.views
+
+    async def view():
+        tea = await Tea.objects.aget(pk=1)
+        return {get_views(tea) for _ in range(10)}
+
+    assert {0} == async_to_sync(view)()
+    (message,) = caplog.messages
+    assert "sync_to_async" in message
+
+
+def test_a_mixin_keeps_its_own_access_to_attributes():
+    class Doubling:
+        def __getattribute__(self, name):
+            value = super().__getattribute__(name)
+            return value * 2 if name == "price" else value
+
+    class DoubledTea(Tea, Doubling):
+        class Meta:
+            app_label = "meshcache"
+            proxy = True
+
+    assert 4 == inspect(DoubledTea.objects.get(pk=1), lambda tea: int(tea.price))
+    reprice(3)
+    assert 6 == inspect(DoubledTea.objects.get(pk=1), lambda tea: int(tea.price))
+
+
+def test_the_models_of_migrations_are_freed():
+    state = ProjectState({("meshcache", "tea"): ModelState.from_model(Tea)})
+    model = weakref.ref(state.apps.get_model("meshcache", "tea"))
+
+    del state
+    ProjectState().apps.clear_cache()
+    gc.collect()
+
+    assert model() is None
+
+
 # --- fragments and pages -------------------------------------------------------------
 
 
@@ -280,6 +417,17 @@ def test_only_the_setting_makes_a_fragment_follow_its_own_queries():
     assert "4" == render(query)
     reprice(5)
     assert "4" == render(query)
+
+
+def test_the_site_wide_cache_stores_a_page_that_is_also_under_cache_page():
+    middleware = [WHOLE_SITE[0], f"{__name__}.add_vary", WHOLE_SITE[1]]
+
+    with override_settings(CACHE_DEPENDS_ON=True, MIDDLEWARE=middleware):
+        client = Client(headers={"Cookie": "a=b"})
+        assert {b"2"} == {client.get("/cached").content for _ in range(3)}
+        assert ["page"] == loads
+        reprice(3)
+        assert b"3" == client.get("/cached").content
 
 
 def test_a_page_that_fails_or_is_never_rendered_leaves_no_load_behind():

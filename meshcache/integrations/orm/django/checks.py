@@ -15,12 +15,13 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, final
 
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, router
 from django.db.models import Model, QuerySet
-from django.db.transaction import atomic
 
 from meshcache.integrations.backends.django_threads import call_in_thread
 from meshcache.integrations.orm.changes import record_tables
@@ -42,6 +43,11 @@ from meshcache.runtime.loading.held import ANY_TABLE
 
 MAX_REPEATED: Final = 16
 """With more query sets, a load with `rows=True` takes their tables if it can."""
+
+_ON_LOOP: Final = (
+    "it read an object that it was given, and Django allows no query to confirm that "
+    "on an event loop; call it through sync_to_async"
+)
 
 
 class _Value(NamedTuple):
@@ -85,15 +91,21 @@ class Check(ReadAttributes):
     def run(self) -> None:
         """See `ObjectCheck`."""
         with run_check(self) as (load, reader), leave_no_trail():
-            # A comparison can read further attributes.
-            while self.is_due and not (self.doubt or load.private):
-                if self._values:
-                    (model, alias), values = self._values.popitem()
-                    _compare_values(load, model, alias, values)
-                elif self._query_sets:
-                    self._confirm_query_sets(load, reader)
-                else:
-                    self._follow_queries(load)
+            try:
+                self._confirm_all(load, reader)
+            except SynchronousOnlyOperation:
+                load.keep_private(_ON_LOOP)
+
+    def _confirm_all(self, load: ActiveLoad, reader: TableReader) -> None:
+        # A comparison can read further attributes.
+        while self.is_due and not (self.doubt or load.private):
+            if self._values:
+                (model, alias), values = self._values.popitem()
+                _compare_values(load, model, alias, values)
+            elif self._query_sets:
+                self._confirm_query_sets(load, reader)
+            else:
+                self._follow_queries(load)
 
     def _confirm_query_sets(self, load: ActiveLoad, reader: TableReader) -> None:
         query_sets, self._query_sets = self._query_sets, []
@@ -137,8 +149,14 @@ def _use_connection(alias: str) -> Iterator[Any]:
     connection.ensure_connection()
     if tracker.would_begin_snapshot():
         raise Unconfirmed("an object from before its transaction's first statement")
+
+    def protect(execute: Callable[..., Any], *args: Any) -> Any:
+        # A table may be missing, as after a change of tenant.
+        with tracker.state.driver.protect_write(""):
+            return execute(*args)
+
     log, wrappers = connection.queries_log, connection.execute_wrappers
-    connection.queries_log, connection.execute_wrappers = deque(maxlen=1), []
+    connection.queries_log, connection.execute_wrappers = deque(maxlen=1), [protect]
     try:
         yield connection
     finally:
@@ -157,20 +175,32 @@ def _compare_values(
     query = QuerySet(model, using=alias).order_by().values_list("pk", *names)
     stored = {}
     with _use_connection(alias) as connection:
-        # On PostgreSQL, a missing table would abort the application's transaction.
-        is_risky = connection.in_atomic_block and not model._meta.managed
-        with atomic(alias) if is_risky else nullcontext():
-            for keys in split_keys([*{each.key: 0 for each in values}]):
-                for key, *found in query.filter(pk__in=keys):
-                    stored[key] = dict(zip(names, found, strict=True))
-    for key, name, value in values:
-        if (row := stored.get(key) or stored.get(read_key(key))) is None:
-            raise Unconfirmed(f"a row of {model.__name__} that the database lacks")
-        field = next(x for x in model._meta.concrete_fields if x.attname == name)
-        if not is_equal(row[name], value, field.get_prep_value, field.to_python):
-            raise Unconfirmed(
-                f"a value of {model.__name__}.{name} that differs from the database's"
-            )
+        for keys in split_keys([*{each.key: 0 for each in values}]):
+            for key, *found in query.filter(pk__in=keys):
+                stored[key] = dict(zip(names, found, strict=True))
+        for key, name, value in values:
+            if (row := stored.get(key) or stored.get(read_key(key))) is None:
+                raise Unconfirmed(f"a row of {model.__name__} that the database lacks")
+            field = next(x for x in model._meta.concrete_fields if x.attname == name)
+            if not _is_same(field, connection, row[name], value):
+                raise Unconfirmed(
+                    f"a value of {model.__name__}.{name} that differs from the "
+                    "database's"
+                )
+
+
+def _is_same(field: Any, connection: Any, stored: Any, given: Any) -> bool:
+    """Compare two values of a field, whose class may have no usable `==`."""
+    for convert in (
+        lambda value: value,
+        field.get_prep_value,
+        field.to_python,
+        partial(field.get_db_prep_value, connection=connection),
+    ):
+        with suppress(TypeError, ValueError):  # As for an array.
+            if is_equal(convert(stored), convert(given)):
+                return True
+    return False
 
 
 def _list_sources(query: PastQuery) -> set[str]:

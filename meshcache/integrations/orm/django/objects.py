@@ -20,6 +20,7 @@ from meshcache.integrations.orm.django.checks import Check
 from meshcache.integrations.orm.django.trails import (
     PROPERTIES,
     PastQuery,
+    call_for_models,
     get_trail,
     keep_trails,
 )
@@ -51,6 +52,19 @@ def _get_attribute(row: Any, name: str) -> Any:
     if dependents and name not in _IGNORED:
         _note_attribute(row, name)
     return _get(row, name)
+
+
+def _get_through_mixin(row: Any, name: str) -> Any:
+    if dependents and name not in _IGNORED:
+        _note_attribute(row, name)
+    return super(Model, row).__getattribute__(name)
+
+
+def _respect_mixins(sender: type, **_: object) -> None:
+    """Take the slower hook if the other would hide a base class's own method."""
+    bases = sender.__mro__
+    if any("__getattribute__" in vars(x) for x in bases[bases.index(Model) + 1 : -1]):
+        Model.__getattribute__ = _get_through_mixin
 
 
 def _note_attribute(row: Any, name: str) -> None:
@@ -152,6 +166,8 @@ def _note_computed(check: Check, row: Any, name: str) -> None:
     _note_row(check, row)
     if isinstance(getattr(type(row), name, None), PROPERTIES):
         later = [x for x in later if x.is_in_property or "permission" in x.sql]
+    if origin and name in origin.sql:  # Raw SQL spells an annotation in other ways.
+        later.append(origin)
     _add_queries(check, later, origin)
 
 
@@ -194,6 +210,8 @@ def _set_rows(rows: Any, found: Any) -> None:
 def _wrap_unpickling(set_state: Any) -> Any:
     def note_creation(rows: Any, state: Any) -> None:
         set_state(rows, state)
+        if (trail := get_trail()) is not None:
+            trail.origins.pop(id(rows), None)  # An earlier object has had this id.
         if dependents:
             record_creation(rows)
 
@@ -205,5 +223,6 @@ def watch_objects() -> None:
     """Install the hooks."""
     keep_trails()
     Model.__getattribute__ = _get_attribute
+    call_for_models(_respect_mixins)
     QuerySet.__setstate__ = _wrap_unpickling(QuerySet.__setstate__)
     QuerySet._result_cache = RawQuerySet._result_cache = property(_get_rows, _set_rows)

@@ -12,7 +12,7 @@ meanwhile. One without tags is stored like any other value.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from typing import Any, Final, final
@@ -38,7 +38,12 @@ from meshcache.operations.readers import readers
 from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import Steps, run
 from meshcache.operations.unstored import UnstoredStreak
-from meshcache.runtime.loading.chain import detours
+from meshcache.runtime.loading.chain import (
+    ActiveLoad,
+    current_chain,
+    detours,
+    get_dependent,
+)
 from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.runtime import Runtime
 
@@ -160,7 +165,10 @@ def _open_own_region() -> Region:
 
 def _wrap_fetch(fetch: Method) -> Method:
     def begin_page(middleware: Any, request: Any) -> Any:
-        response = fetch(middleware, request)
+        # An enclosing page gets the tags of a hit, but must not follow the key with
+        # the page's headers, which Django writes again before it stores either.
+        with ActiveLoad(current_chain()) if get_dependent() else nullcontext():
+            response = fetch(middleware, request)
         is_missed = response is None and request._cache_update_cache
         if is_missed and (region := _find_region(middleware.cache)) is not None:
             load = _begin(region, "cached pages")

@@ -10,11 +10,12 @@ has fetched each row and query set.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, wraps
 from typing import Any, Final, NamedTuple, final
+from weakref import WeakSet
 
 from django.apps import apps
 from django.core.signals import request_finished, request_started
@@ -166,15 +167,24 @@ def _wrap_property(compute: Method) -> Method:
     return mark_queries
 
 
-_wrapped: Final[set[type]] = {object}
+_wrapped: Final = WeakSet[type]([object])
+"""Weak, since migrations make thousands of models."""
 
 
 def _watch_properties(sender: type, **_: object) -> None:
-    for owner in {*sender.__mro__} - _wrapped:
+    for owner in [each for each in sender.__mro__ if each not in _wrapped]:
         _wrapped.add(owner)
         for member in vars(owner).values():
             if issubclass(type(member), PROPERTIES):
                 member.func = _wrap_property(member.func)
+
+
+def call_for_models(receiver: Callable[..., None]) -> None:
+    """Call a receiver of `class_prepared`, also for the models that exist already."""
+    class_prepared.connect(receiver)
+    for app in [*apps.all_models.values()]:
+        for model in [*app.values()]:
+            receiver(model)
 
 
 def keep_trails() -> None:
@@ -183,7 +193,4 @@ def keep_trails() -> None:
     Model.from_db = _wrap_from_db(Model.from_db.__func__)
     request_started.connect(_forget_trail)
     request_finished.connect(_forget_trail)
-    class_prepared.connect(_watch_properties)
-    for app in [*apps.all_models.values()]:
-        for model in [*app.values()]:
-            _watch_properties(model)
+    call_for_models(_watch_properties)
