@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import meshcache
 from meshcache.integrations.orm.databases.drivers import Driver
+from meshcache.integrations.orm.narrowing.patterns import usage
 from meshcache.integrations.sqlalchemy import depends_on
 from meshcache.testing import time_travel
 from tests.integrations.orm.shops import Shop, fetch, make_url, open_shop
@@ -289,6 +290,12 @@ SITUATIONS = {
         "EXECUTE note",
     ),
 }
+
+
+@pytest.fixture(autouse=True)
+def _hide_rows(monkeypatch):
+    """Keep the `rows=True` of other modules from adding the query for columns."""
+    monkeypatch.setattr(usage, "is_on", False)
 
 
 @pytest.fixture
