@@ -8,12 +8,14 @@ import gc
 import pickle
 import tempfile
 import weakref
+from collections import UserList
 from concurrent.futures import ThreadPoolExecutor
 
 import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import settings
+from django.core.cache import cache
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, models, transaction
 from django.db.migrations.state import ModelState, ProjectState
@@ -76,6 +78,20 @@ class Vector(Opaque):
         raise ValueError("the truth value of an array is ambiguous")
 
 
+class Stream(UserList):
+    """Like Wagtail's, it completes an item when that is read."""
+
+    __hash__ = None
+    text = property(lambda self: self[0][0])
+
+    def __init__(self, text):
+        super().__init__([text])
+
+    def __getitem__(self, index):
+        self.data[index] = self.data[index].ljust(5, ".")
+        return self.data[index]
+
+
 class ObjectField(models.Field):
     def __init__(self, kind):
         super().__init__()
@@ -87,14 +103,18 @@ class ObjectField(models.Field):
     def from_db_value(self, value, *_):
         return self.kind(value)
 
+    def get_prep_value(self, value):
+        return value.data[0] if isinstance(value, Stream) else value
+
     def get_db_prep_value(self, value, connection, **_):
-        return value.text if isinstance(value, Opaque) else value
+        return value.text if isinstance(value, Opaque) else self.get_prep_value(value)
 
 
 class Blend(models.Model):
     id = models.AutoField(primary_key=True)
     opaque = ObjectField(Opaque)
     vector = ObjectField(Vector)
+    stream = ObjectField(Stream)
 
     class Meta:
         app_label = "meshcache"
@@ -271,9 +291,9 @@ def test_an_async_result_that_has_a_given_row_follows_it():
     assert 3 == read()
 
 
-@pytest.mark.parametrize("name", ["opaque", "vector"])
+@pytest.mark.parametrize("name", ["opaque", "vector", "stream"])
 def test_a_value_without_a_usable_comparison_is_confirmed(name):
-    key = Blend.objects.create(opaque="a", vector="a").pk
+    key = Blend.objects.create(opaque="a", vector="a", stream="a").pk
 
     def read(row=None):
         row = row or Blend.objects.get(pk=key)
@@ -350,6 +370,18 @@ def test_the_models_of_migrations_are_freed():
     gc.collect()
 
     assert model() is None
+
+
+@pytest.mark.parametrize("default", ["new", lambda: "new"])
+def test_a_commit_keeps_what_get_or_set_has_stored_after_a_delete(default):
+    with transaction.atomic():
+        reprice(3)
+        cache.delete_many(["token", "other"])
+        cache.get_or_set("token", default)
+        call_elsewhere(cache.set, "other", "old")
+        cache.get_or_set("other", default)
+
+    assert {"token": "new"} == cache.get_many(["token", "other"])
 
 
 # --- fragments and pages -------------------------------------------------------------

@@ -14,7 +14,7 @@ These queries are not counted by `assertNumQueries`.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, MutableSequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, final
@@ -191,11 +191,19 @@ def _compare_values(
 
 def _is_same(field: Any, connection: Any, stored: Any, given: Any) -> bool:
     """Compare two values of a field, whose class may have no usable `==`."""
+
+    def prepare_all(value: Any) -> Any:
+        # Wagtail's stream adds the defaults only to those blocks that have been read.
+        if isinstance(value, MutableSequence):
+            deque(value, maxlen=0)
+        return field.get_prep_value(value)
+
     for convert in (
         lambda value: value,
         field.get_prep_value,
         field.to_python,
         partial(field.get_db_prep_value, connection=connection),
+        prepare_all,
     ):
         with suppress(TypeError, ValueError):  # As for an array.
             if is_equal(convert(stored), convert(given)):
