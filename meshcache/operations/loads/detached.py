@@ -23,11 +23,9 @@ from meshcache.runtime.loading.chain import (
 )
 from meshcache.runtime.loading.failures import BUILTIN
 
-_OUTDATED: Final = (
-    "something that it had read was invalidated while it was rendered; check that it "
-    "does not write the data that it depends on, or read that in meshcache.untracked()"
-)
-_UNCOMMITTED: Final = "it could see changes that were not committed"
+_REMEDY: Final = "if it writes a counter, do so in meshcache.untracked(writes=True)"
+_OUTDATED: Final = f"what it had read was invalidated while it was rendered; {_REMEDY}"
+_UNCOMMITTED: Final = f"it could see changes that were not committed; {_REMEDY}"
 
 
 @final
@@ -49,7 +47,7 @@ class DetachedLoad:
         self._reader = reader
         self._streak = streak
         self._active = ActiveLoad(current_chain(), cache=DEFAULT_CACHE)
-        self._active.may_wait = True
+        self._active.may_wait = self._active.is_detached = True
         if reader is None:
             self._active.serial = 0  # So no snapshot is too old for its own queries.
 

@@ -423,6 +423,17 @@ def test_a_fragment_is_not_stored_if_a_commit_has_come_while_it_was_rendered():
     assert "3" == render(price)
 
 
+def test_a_fragment_that_writes_before_its_first_call_is_stored():
+    def count_then_read():
+        Tea.objects.filter(pk=1).update(views=1)
+        return show_price()
+
+    price()
+
+    assert ["2", "2"] == [render(count_then_read), render(count_then_read)]
+    assert ["page"] == loads
+
+
 def test_a_transaction_sees_its_own_change_in_a_fragment_and_nobody_else_does():
     render(price)
 
