@@ -72,3 +72,20 @@ def test_only_the_code_counts_if_the_function_says_so(project, node):
     results = deploy(project, PROMPT, "prompts/card.txt", identity="code")
 
     assert ("old", "hit") == results[-1]
+
+
+@pytest.mark.parametrize(
+    ("code", "file"),
+    [(ENGINE, "views/card.html"), (PROMPT, "prompts/card.txt")],
+    ids=["engine", "prompt"],
+)
+def test_a_removed_working_folder_keeps_the_results(
+    project, node, monkeypatch, code, file
+):
+    pytest.importorskip("jinja2")
+    project.node = node
+    (folder := project.root / "removed").mkdir()
+    monkeypatch.chdir(folder)
+    folder.rmdir()
+
+    assert ("old", "hit") == deploy(project, code, file)[1]

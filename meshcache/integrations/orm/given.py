@@ -9,7 +9,7 @@ matter where an object came from, or how old it is.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from functools import lru_cache
 from typing import Final, TypeVar
@@ -118,6 +118,7 @@ def split_keys(keys: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def is_equal(first: T, second: T, *conversions: Callable[[T], object]) -> bool:
     """Return whether two values of a column are equal, perhaps after a conversion."""
-    if first == second or (first != first and second != second):  # noqa: PLR0124 - NaN
-        return True
+    with suppress(ValueError):  # An array's comparison has no truth value.
+        if first == second or (first != first and second != second):  # noqa: PLR0124 - NaN
+            return True
     return any(convert(first) == convert(second) for convert in conversions)

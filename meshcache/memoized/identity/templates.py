@@ -39,8 +39,15 @@ def describe_templates(
     if has_release or not (has_engine or found.untracked):
         return []
     # Without an engine in sight, an HTML file is more likely a program's output.
-    files = _list_files(root, str(Path.cwd()), only_in_folders=not has_engine)
+    files = _list_files(root, find_working_folder(root), only_in_folders=not has_engine)
     return [(TEMPLATES, _digest_templates(files).hex())] if files else []
+
+
+def find_working_folder(root: str) -> str:
+    """Return *root* in its place if it has been removed, as a deploy may do."""
+    with suppress(FileNotFoundError):
+        return str(Path.cwd())
+    return root
 
 
 def describe_text_files(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 
@@ -29,6 +31,35 @@ _names = count()
 
 class Base(orm.DeclarativeBase):
     pass
+
+
+@dataclass
+class Size:
+    width: int
+    height: int
+
+
+class Wrapped:
+    def __init__(self, value):
+        self.value = value
+
+
+class Vector(Wrapped):
+    __hash__ = None
+
+    def __eq__(self, other):
+        raise ValueError("the truth value of an array is ambiguous")
+
+
+class Tin(Base):
+    __tablename__ = "given_tin"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    tea_id: orm.Mapped[int] = orm.mapped_column(sa.ForeignKey("given_tea.id"))
+    tea: orm.Mapped[Tea] = orm.relationship()
+    size: orm.Mapped[Size] = orm.composite(
+        orm.mapped_column("width", default=1), orm.mapped_column("height", default=1)
+    )
+    label = orm.mapped_column(sa.PickleType)
 
 
 class Tea(Base):
@@ -352,3 +383,98 @@ def test_a_result_that_has_a_given_object_follows_its_row(engine):
     update(engine, 1, price=3)
 
     assert 3 == same(fetch(engine))[0].price
+
+
+def add_tin(engine, **values):
+    with orm.Session(engine) as session, session.begin():
+        session.add(Tin(id=1, tea_id=1, **values))
+
+
+def call_with_tin(engine, function):
+    with orm.Session(engine) as session:
+        return function(session.get(Tin, 1))
+
+
+@pytest.mark.parametrize(
+    ("read", "change"),
+    [
+        (lambda tin: tin.tea.price, {"tea_id": 2}),
+        (lambda tin: tin.size.width, {"width": 5}),
+    ],
+)
+def test_a_lazy_relationship_and_a_composite_follow_their_columns(engine, read, change):
+    function, loads = follow(read, key=lambda tin: tin.id)
+    add_tin(engine)
+    assert call_with_tin(engine, function) == call_with_tin(engine, function)
+
+    with engine.begin() as connection:
+        connection.execute(sa.update(Tin.__table__).values(change))
+
+    assert (5, 2) == (call_with_tin(engine, function), len(loads))
+
+
+@pytest.mark.parametrize("kind", [Wrapped, Vector])
+def test_a_value_without_a_plain_equality_is_compared_by_content(engine, kind):
+    label, loads = follow(lambda tin: tin.label.value, key=lambda tin: tin.id)
+    add_tin(engine, label=kind(1))
+
+    assert [1, 1] == [call_with_tin(engine, label) for _ in range(2)]
+    assert 1 == len(loads)
+
+
+def list_statements(engine):
+    seen = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *args: seen.append(args[0]))
+    return seen
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_the_check_leaves_the_connections_of_a_parent_process_alone(engine):
+    price, _ = follow_price()
+    with orm.Session(engine) as session:
+        detached, held = fetch(engine), session.get(Tea, 2)
+        statements = list_statements(engine)
+
+        if not (child := os.fork()):
+            try:
+                assert (2, []) == (price(detached), statements)
+                engine.dispose(close=False)
+                fetch(engine)
+                assert 5 == price(held)
+                os._exit(int(session.connection() in statements))
+            finally:
+                os._exit(2)
+
+    assert 0 == os.waitpid(child, 0)[1]
+
+
+def test_the_check_leaves_a_connection_that_streams_rows_alone(engine, monkeypatch):
+    price, loads = follow_price()
+    context = engine.dialect.execution_ctx_cls
+    monkeypatch.setattr(engine.dialect, "supports_server_side_cursors", True)
+    monkeypatch.setattr(
+        context, "create_server_side_cursor", context.create_default_cursor
+    )
+    with orm.Session(engine) as session:
+        teas = session.scalars(sa.select(Tea).execution_options(yield_per=1))
+        statements = list_statements(engine)
+
+        assert [(2, 2), (5, 5)] == [(price(tea), price(tea)) for tea in teas]
+
+        assert session.connection() not in statements
+    assert 2 == len(loads)
+
+
+def test_an_object_counts_by_its_table_if_the_check_fails(engine):
+    price, loads = follow_price()
+    elsewhere = engine.execution_options(schema_translate_map={None: "absent"})
+    options = {"schema_translate_map": {None: "main"}}
+
+    def call():
+        with orm.Session(elsewhere) as session:
+            return price(session.get(Tea, 1, execution_options=options))
+
+    assert [2, 2, 2] == [call() for _ in range(3)]
+    assert len(loads) < 3
+    update(engine, 1, price=3)
+    assert 3 == call()

@@ -2,21 +2,23 @@
 
 One query for each class compares the columns, and one for each collection its members.
 It uses the connection of the caller's transaction, or else takes one from the pool. If
-that could block or disturb the application, the objects count by their tables, and are
-judged by the age of their session.
+that could block or disturb the application, or if it fails, the objects count by their
+tables, and are judged by the age of their session.
 """
 
 # ruff: noqa: SLF001 - SQLAlchemy has no public way to these
 
 from __future__ import annotations
 
+import pickle
 import sys
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, final
 
 from sqlalchemy import Connection, Engine, NullPool, QueuePool, and_, or_, select
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, with_parent
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.collections import collection_adapter
@@ -32,7 +34,9 @@ from meshcache.integrations.orm.given import (
 from meshcache.integrations.orm.readers import UNKNOWN_SNAPSHOT, Snapshot
 from meshcache.integrations.orm.sqlalchemy.connections import (
     STATE,
+    get_driver,
     is_in_greenlet,
+    may_be_streaming,
     open_transaction,
     record_load,
 )
@@ -41,6 +45,7 @@ from meshcache.integrations.orm.sqlalchemy.schema import (
     list_tables,
 )
 from meshcache.integrations.orm.sqlalchemy.sessions import (
+    inherited,
     is_checking,
     list_other_sessions,
     used_engines,
@@ -52,6 +57,8 @@ ORIGIN: Final = "_meshcache_origin"
 """The attribute of a detached object's state."""
 MAX_COLLECTIONS: Final = 16
 """A load that has read more takes their tables, if those have not been written."""
+
+_SCHEMAS: Final = "schema_translate_map"
 
 
 class Origin(NamedTuple):
@@ -138,23 +145,30 @@ def _confirm(load: ActiveLoad, group: _Group) -> None:
     name = group.mapper.class_.__name__
     if load.given is not None:
         load.given.add_source(f"the objects of {name} that it was given")
-    tables = list_tables(group.mapper)
-    unconfirmed = set[str]()
-    with _connect(group) as connection:
+    unconfirmed = None
+    with suppress(SQLAlchemyError), _connect(group) as connection:
         if connection is not None:
-            _compare_values(connection, group)
-        elif any(key in state.committed_state for state, key, _ in group.values):
+            unconfirmed = _compare(load, connection, group)
+    if unconfirmed is None:
+        if any(key in state.committed_state for state, key, _ in group.values):
             raise Unconfirmed(f"an object of {name} that has unsaved changes")
-        elif group.values:
-            unconfirmed |= tables
-        for instance, relationship, keys in group.collections:
-            related = tables | list_related_tables(relationship)
-            is_many = len(group.collections) > MAX_COLLECTIONS
-            if connection is None or (is_many and _is_current(load, related, group)):
-                unconfirmed |= related
-            elif not _has_members(connection, instance, relationship, keys):
-                unconfirmed |= related  # Its query may have had further conditions.
+        related = (list_related_tables(each) for _, each, _ in group.collections)
+        unconfirmed = {*list_tables(group.mapper)}.union(*related)
     record_load(unconfirmed, group.origin.snapshot)
+
+
+def _compare(load: ActiveLoad, connection: Connection, group: _Group) -> set[str]:
+    """Run the queries; return the tables of the collections that they leave open."""
+    _compare_values(connection, group)
+    unconfirmed = set[str]()
+    is_many = len(group.collections) > MAX_COLLECTIONS
+    for instance, relationship, keys in group.collections:
+        related = list_tables(group.mapper) | list_related_tables(relationship)
+        if is_many and _is_current(load, related, group):
+            unconfirmed |= related
+        elif not _has_members(connection, instance, relationship, keys):
+            unconfirmed |= related  # Its query may have had further conditions.
+    return unconfirmed
 
 
 def _is_current(load: ActiveLoad, tables: Collection[str], group: _Group) -> bool:
@@ -169,27 +183,40 @@ def _connect(group: _Group) -> Iterator[Connection | None]:
     bind = group.origin.engine if session is None else session.get_bind(group.mapper)
     if bind is None and len(engines := [*used_engines]) == 1:
         bind = engines[0]
-    if bind is None or (bind.dialect.is_async and not is_in_greenlet()):
+    is_used = bind is not None and bind.engine in used_engines
+    if bind is None or not is_used or (bind.dialect.is_async and not is_in_greenlet()):
         yield None
-    elif session is not None and (own := _find_own_connection(session, bind)):
-        yield own
+        return
+    own = None if session is None else _get_connection(session, bind)
+    if session is not None and own is not None and _may_share(session, own):
+        with get_driver(own).protect_write(""):
+            yield own
     elif isinstance(bind, Engine) and _has_spare_connection(bind):
         with bind.connect() as connection:
+            if own and (names := own.get_execution_options().get(_SCHEMAS)):
+                connection.execution_options(schema_translate_map=names)
             yield connection
     else:
         yield None
 
 
-def _find_own_connection(session: Session, bind: Any) -> Connection | None:
-    """Return that of the caller's transaction. Other tasks may share an async one."""
-    own, transaction = session.__dict__.get(STATE), session.get_transaction()
-    if transaction is None or not transaction.is_active or bind.dialect.is_async:
-        return None
-    if own not in [*iter_writers(), *list_other_sessions()]:
+def _get_connection(session: Session, bind: Any) -> Connection | None:
+    """Return that of the session's transaction."""
+    transaction = session.get_transaction()
+    if transaction is None or not transaction.is_active or transaction in inherited:
         return None
     connection: Connection | None = transaction._connections.get(bind, (None,))[0]
+    return connection
+
+
+def _may_share(session: Session, connection: Connection) -> bool:
+    """Return whether we can use it now. Other tasks may share an async one."""
+    if connection.dialect.is_async or may_be_streaming(connection):
+        return False
+    if session.__dict__.get(STATE) not in [*iter_writers(), *list_other_sessions()]:
+        return False
     # Our query must not be the one that begins its snapshot.
-    return connection if connection and open_transaction(connection).snapshot else None
+    return bool(open_transaction(connection).snapshot)
 
 
 def _has_spare_connection(engine: Engine) -> bool:
@@ -219,15 +246,20 @@ def _compare_values(connection: Connection, group: _Group) -> None:
     for state, name, value in group.values:
         if state.identity not in stored:
             raise Unconfirmed(f"an object of {label} that the database lacks")
-        if not is_equal(stored[state.identity][name], value, _drop_zone):
+        if not is_equal(stored[state.identity][name], value, _simplify):
             raise Unconfirmed(
                 f"a value of {label}.{name} that differs from the database's"
             )
 
 
-def _drop_zone(value: Any) -> Any:
-    """Return a time as a column without a zone gives it back."""
-    return value.replace(tzinfo=None) if getattr(value, "tzinfo", None) else value
+def _simplify(value: Any) -> Any:
+    """Return a time as a column without a zone gives it back, and others as bytes.
+
+    The values of a custom type may have no `==` that compares their contents.
+    """
+    if hasattr(value, "tzinfo"):
+        return value.replace(tzinfo=None)
+    return pickle.dumps(value)
 
 
 def _match_keys(columns: list[Any], keys: Collection[tuple[Any, ...]]) -> Any:

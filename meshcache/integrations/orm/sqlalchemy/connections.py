@@ -64,6 +64,7 @@ from meshcache.runtime.loading.chain import get_load
 
 STATE: Final = "_meshcache"
 """The attribute for a connection's `Transaction`, and for a session's state."""
+_HAS_STREAMED: Final = "_meshcache_has_streamed"
 _ROW_REPORT: Final = "_meshcache_rows"
 """The attribute for the running statement, if its rows are reported."""
 
@@ -134,6 +135,12 @@ def _get_state(connection: Connection) -> ConnectionState:
     return state
 
 
+def may_be_streaming(connection: Connection) -> bool:
+    """Return whether another query could discard the rest of a result, as in MySQL."""
+    has_streamed = _HAS_STREAMED in connection.__dict__
+    return has_streamed and connection.dialect.name != "postgresql"
+
+
 def get_driver(connection: Connection) -> Driver:
     """Return the driver's connection."""
     return _get_state(connection).driver
@@ -185,6 +192,8 @@ def _wrap_execute(execute: Method) -> Method:
         statement = parse_statement(sql, dialect.name)
         transaction = open_transaction(connection)
         run = partial(execute, connection, dialect, context, *args)
+        if getattr(context, "_is_server_side", False):
+            connection.__dict__[_HAS_STREAMED] = True
         if statement is PLAIN_READ and get_load() is None:
             track_writer(transaction)
             if transaction.snapshot is None:

@@ -12,13 +12,21 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from typing import Any
 
-from sqlalchemy.orm import InstanceState, InstrumentedAttribute, Session
+from sqlalchemy import event
+from sqlalchemy.orm import (
+    InstanceState,
+    InstrumentedAttribute,
+    Mapper,
+    QueryableAttribute,
+    Session,
+)
 from sqlalchemy.orm.attributes import instance_state
 
 from meshcache.codec.rows import row_watchers
 from meshcache.integrations.orm.given import open_check
 from meshcache.integrations.orm.hooks import Hook, Method, install_hooks
 from meshcache.integrations.orm.sqlalchemy.checks import ORIGIN, Check, describe_session
+from meshcache.integrations.orm.sqlalchemy.schema import list_mappers
 from meshcache.integrations.orm.sqlalchemy.sessions import record_use, watching
 from meshcache.runtime.loading.chain import (
     contexts,
@@ -30,9 +38,20 @@ from meshcache.runtime.loading.chain import (
 
 def _note_attribute(check: Check, state: Any, name: str) -> None:
     """Note a value, unless the load's own query is about to fetch it."""
-    if check.is_new(state, name) and name in state.dict:
+    if check.is_new(state, name):
         with check:
-            _note_value(check, state, name)
+            if name in state.dict:
+                _note_value(check, state, name)
+            for part in _list_parts(state.mapper, name):
+                _note_attribute(check, state, part.key)
+
+
+def _list_parts(mapper: Any, name: str) -> list[Any]:
+    """Return the column attributes that SQLAlchemy reads unseen to give this one."""
+    if (relationship := mapper.relationships.get(name)) is not None:
+        parts = map(mapper._columntoproperty.get, relationship.local_columns)
+        return [part for part in parts if part is not None]
+    return [*mapper.composites[name].props] if name in mapper.composites else []
 
 
 def _note_value(check: Check, state: Any, name: str) -> None:
@@ -43,7 +62,7 @@ def _note_value(check: Check, state: Any, name: str) -> None:
     elif (relationship := mapper.relationships.get(name)) is not None:
         _note_relationship(check, state, relationship)
     elif name in mapper.column_attrs:
-        is_key = mapper.column_attrs[name].columns[0] in {*mapper.primary_key}
+        is_key = not {*mapper.primary_key}.isdisjoint(mapper.column_attrs[name].columns)
         if not is_key or name in state.committed_state:
             check.add_value(state, name)
 
@@ -57,11 +76,7 @@ def _is_keyed_by_content(kind: type) -> bool:
 def _note_relationship(check: Check, state: Any, relationship: Any) -> None:
     if relationship.key in state.committed_state:
         check.doubt = f"{relationship}, which has unsaved changes"
-    elif relationship._use_get:  # Its foreign key decides.
-        for column in relationship.local_columns:
-            name = state.mapper.get_property_by_column(column).key
-            _note_attribute(check, state, name)
-    else:
+    elif not relationship._use_get:  # Otherwise its foreign key decides.
         check.add_relationship(state, relationship)
 
 
@@ -125,6 +140,13 @@ def _wrap_detaching(detach: Method) -> Method:
     return note_origin
 
 
+def _watch_composites(mapper: Any, cls: type) -> None:
+    """Hook their descriptors, each of which has a class of its own."""
+    found = (vars(cls).get(each.key) for each in mapper.composites)
+    kinds = [type(each) for each in found if isinstance(each, QueryableAttribute)]
+    install_hooks(Hook(kind, "__get__", _wrap_attribute) for kind in kinds)
+
+
 def watch_objects() -> None:
     """Install the hooks."""
     if watching:
@@ -141,3 +163,7 @@ def watch_objects() -> None:
     )
     install_hooks(watching)
     row_watchers.append(_note_object)
+    event.listen(Mapper, "mapper_configured", _watch_composites)
+    for mapper in list_mappers():
+        if mapper.configured:
+            _watch_composites(mapper, mapper.class_)

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.session import SessionTransactionState, _sessions
 
 from meshcache.codec.envelope import EVERY_TABLE
+from meshcache.forks import call_after_fork
 from meshcache.integrations.orm.changes import (
     Transaction,
     list_preparations,
@@ -72,6 +73,9 @@ class _Caller:
 
 
 used_engines: Final[WeakSet[Engine]] = WeakSet()
+"""Those of this process. The pool of any other may have the parent's connections."""
+inherited: Final[WeakSet[SessionTransaction]] = WeakSet()
+"""The transactions that the parent had open when it forked this process."""
 _caller: Final[ContextVar[_Caller | None]] = ContextVar(
     "meshcache_caller", default=None
 )
@@ -334,6 +338,14 @@ def _track_session(session: Session) -> SessionState:
         _caller.set(caller := _Caller())
     state.caller = ref(caller)
     return state
+
+
+def _note_fork() -> None:
+    used_engines.clear()
+    inherited.update(filter(None, map(Session.get_transaction, [*_sessions.values()])))
+
+
+call_after_fork(_note_fork)
 
 
 def _iter_own_sessions() -> Iterator[SessionState]:
