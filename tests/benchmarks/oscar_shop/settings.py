@@ -22,7 +22,9 @@ DATABASES = {
         "OPTIONS": {"init_command": "PRAGMA synchronous=OFF"},
     }
 }
-CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
+# Oscar keeps the URLs of renamed categories there, so their expiry would change pages.
+LOCAL = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "TIMEOUT": None}
+CACHES = {"default": LOCAL}
 INSTALLED_APPS = [*oscar.INSTALLED_APPS, "sorl.thumbnail", "oscar_shop"]
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",

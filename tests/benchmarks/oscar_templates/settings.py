@@ -1,7 +1,7 @@
 """The fragments are cached with `SHOP_CACHE=meshcache`, and not with `none`."""
 
 from oscar_shop.settings import *  # noqa: F403
-from oscar_shop.settings import SHOP_CACHE, TEMPLATES
+from oscar_shop.settings import LOCAL, SHOP_CACHE, TEMPLATES
 
 ROOT_URLCONF = "oscar_templates.urls"
 TEMPLATES = TEMPLATES[:1]
@@ -14,11 +14,11 @@ TEMPLATES[0]["OPTIONS"] |= {
 }
 
 if SHOP_CACHE == "meshcache":
-    CACHES = {"default": {"BACKEND": "meshcache.integrations.django.MeshCache"}}
+    CACHES = {"default": LOCAL | {"BACKEND": "meshcache.integrations.django.MeshCache"}}
     CACHE_DEPENDS_ON = True
 else:
     CACHES = {
-        "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+        "default": LOCAL,
         "template_fragments": {
             "BACKEND": "django.core.cache.backends.dummy.DummyCache"
         },
