@@ -330,19 +330,15 @@ def test_a_result_follows_an_annotation_of_raw_sql():
     assert 3 == read()
 
 
-def test_a_call_on_an_event_loop_is_told_why_it_has_no_hits(caplog):
-    @depends_on()
-    @meshcache.memoize(identity="code", key=lambda tea: tea.pk)
-    def get_views(tea):
-        return tea.views
-
+def test_a_plain_function_on_an_event_loop_follows_its_row():
     async def view():
-        tea = await Tea.objects.aget(pk=1)
-        return {get_views(tea) for _ in range(10)}
+        return (await Tea.objects.aget(pk=1)).label()
 
-    assert {0} == async_to_sync(view)()
-    (message,) = caplog.messages
-    assert "sync_to_async" in message
+    read = async_to_sync(view)
+
+    assert ([2, 2], ["label"]) == ([read(), read()], loads)
+    reprice(3)
+    assert 3 == read()
 
 
 def test_a_mixin_keeps_its_own_access_to_attributes():

@@ -13,13 +13,15 @@ These queries are not counted by `assertNumQueries`.
 
 from __future__ import annotations
 
+from asyncio import get_running_loop
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator, MutableSequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
-from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, router
 from django.db.models import Model, QuerySet
 
@@ -43,11 +45,6 @@ from meshcache.runtime.loading.held import ANY_TABLE
 
 MAX_REPEATED: Final = 16
 """With more query sets, a load with `rows=True` takes their tables if it can."""
-
-_ON_LOOP: Final = (
-    "it read an object that it was given, and Django allows no query to confirm that "
-    "on an event loop; call it through sync_to_async"
-)
 
 
 class _Value(NamedTuple):
@@ -91,10 +88,11 @@ class Check(ReadAttributes):
     def run(self) -> None:
         """See `ObjectCheck`."""
         with run_check(self) as (load, reader), leave_no_trail():
-            try:
-                self._confirm_all(load, reader)
-            except SynchronousOnlyOperation:
-                load.keep_private(_ON_LOOP)
+            confirm = partial(self._confirm_all, load, reader)
+            if _is_on_event_loop():  # There Django refuses a plain function's queries.
+                _call_in_new_thread(confirm)
+            else:
+                confirm()
 
     def _confirm_all(self, load: ActiveLoad, reader: TableReader) -> None:
         # A comparison can read further attributes.
@@ -134,6 +132,25 @@ class Check(ReadAttributes):
                 write()
         if load.given is not None:
             load.given.add_source("the queries behind attributes that it was given")
+
+
+def _is_on_event_loop() -> bool:
+    with suppress(RuntimeError):
+        return bool(get_running_loop())
+    return False
+
+
+def _call_in_new_thread(function: Callable[[], None]) -> None:
+    """Wait for *function*, which gets connections of its own."""
+
+    def call_and_close() -> None:
+        try:
+            function()
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(copy_context().run, call_and_close).result()
 
 
 def _add_source(load: ActiveLoad, model: Any) -> None:
