@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, final
-from weakref import WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from meshcache.clock import monotonic
 from meshcache.errors import MeshCacheError
@@ -48,8 +48,8 @@ _pending: Final = ContextVar[WeakValueDictionary[bytes, Deletion] | None](
     "meshcache_deletions", default=None
 )
 get_deletions: Final = _pending.get
-_marked: Final[dict[tuple[bytes, str, int], float]] = {}
-"""When this process has marked each shape, by the id of its node and the cache."""
+_marked: Final = WeakKeyDictionary[Runtime, dict[tuple[str, int], float]]()
+"""When each node of this process has marked the shapes of each cache."""
 
 
 def repeat_deletes(region: Region, keys: Sequence[bytes]) -> None:
@@ -105,8 +105,8 @@ def _select_unmarked(
     region: Region, runtime: Runtime, shapes: set[int]
 ) -> Steps[set[int]]:
     """Return the shapes that are known to have no mark."""
-    node = runtime.me.node_id
-    asked = [each for each in shapes if (node, region.name, each) not in _marked]
+    marked = _marked.get(runtime, {})
+    asked = [each for each in shapes if (region.name, each) not in marked]
     names = [_name_mark(region, shape) for shape in asked]
     found = yield from read_undecoded(region, runtime, names)
     return {shape for shape, got in zip(asked, found, strict=True) if got is None}
@@ -116,16 +116,17 @@ def needs_mark(region: Region, runtime: Runtime, key: bytes) -> bool:
     """Return whether `mark_addition` should precede an `add` of a full *key*."""
     if has_sessions(region):
         return False
-    marked_at = _marked.get((runtime.me.node_id, region.name, find_shape(region, key)))
+    marked_at = _marked.get(runtime, {}).get((region.name, find_shape(region, key)))
     return marked_at is None or monotonic() > marked_at + MARK_INTERVAL
 
 
 def mark_addition(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
     """Tell the cluster that keys like this one are used with `add`."""
-    if len(_marked) >= MAX_MARKS:
-        _marked.clear()
+    marked = _marked.setdefault(runtime, {})
+    if len(marked) >= MAX_MARKS:
+        marked.clear()
     shape = find_shape(region, key)
-    _marked[runtime.me.node_id, region.name, shape] = monotonic()
+    marked[region.name, shape] = monotonic()
     item = Change(_name_mark(region, shape), b"1", NO_EXPIRY)
     with suppress(MeshCacheError):
         yield from write_one(_open_marks(region.node_source), runtime, Verb.SET, item)
