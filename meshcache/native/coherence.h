@@ -247,7 +247,7 @@ static void
 stamps_note_clear(coherence *self, uint32_t number)
 {
     volatile uint32_t *lower = (uint32_t *)self->stamps + (__BYTE_ORDER__ == __ORDER_BIG_ENDIAN__);
-    for (size_t at = 0; at < 2 * BUCKETS; at += 8) {
+    for (size_t at = 0; at < (size_t)2 * BUCKETS; at += 8) {
         lower[at] = number;
         lower[at + 2] = number;
         lower[at + 4] = number;
