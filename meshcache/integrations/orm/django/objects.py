@@ -71,6 +71,8 @@ def _note_attribute(row: Any, name: str) -> None:
     if name in _FIRST_NAMES:
         if "_state" not in _get(row, "__dict__"):
             record_creation(row)
+    elif (load := get_load()) is None or (load.given and id(row) in load.given.created):
+        return  # Most reads end here, without the calls of `open_check`.
     elif (check := open_check(Check, row)) is not None:
         if name == "__dict__":
             if not _is_internal(sys._getframe(2)):
