@@ -27,16 +27,18 @@ CACHES = "meshcache", "rows", "cachalot", "cacheops"
 PHASES = "warm", "a write in 20", "a write in 5"
 
 
-def run_shop(cache: str, folder: Path, *arguments: str) -> str:
+def run_shop(
+    cache: str, folder: Path, *arguments: str, package: str = "oscar_shop"
+) -> str:
     settings = {
-        "DJANGO_SETTINGS_MODULE": "oscar_shop.settings",
+        "DJANGO_SETTINGS_MODULE": f"{package}.settings",
         "MESHCACHE_CLUSTER": f"bench-{uuid4().hex[:12]}",
         "MESHCACHE_LINGER": "0",
         "MESHCACHE_RUNTIME_DIR": str(folder),
         "SHOP_CACHE": cache,
         "SHOP_FOLDER": str(folder),
     }
-    command = [sys.executable, "-m", "oscar_shop.traffic", *arguments]
+    command = [sys.executable, "-m", f"{package}.traffic", *arguments]
     with ExitStack() as stack:
         if cache in {"cachalot", "cacheops"}:
             _, client = stack.enter_context(redis_process(pinned=False))
@@ -57,15 +59,20 @@ def compare(caches: list[str], rounds: int, size: int) -> dict[str, dict]:
             arguments = "visit", f"--rounds={rounds}", f"--size={size}"
             output = run_shop(cache, folder, *arguments)
             found[cache] = json.loads(output)
-    right = found["none"]["pages"]
-    versions = [tuple(pages) for pages in right.values()]
+    versions = [tuple(pages) for pages in found["none"]["pages"].values()]
     assert len(set(versions)) == len(versions), "each write must change a page"
+    count_old_pages(found)
+    return found
+
+
+def count_old_pages(found: dict[str, dict]) -> None:
+    """Replace each cache's pages with how many differ from the uncached shop's."""
+    right = found["none"]["pages"]
     for figures in found.values():
         pages = figures.pop("pages")
         figures["compared"] = sum(map(len, pages.values()))
         old = {w: sum(map(str.__ne__, pages[w], right[w])) for w in right}
         figures["old"] = {write: count for write, count in old.items() if count}
-    return found
 
 
 def main() -> None:

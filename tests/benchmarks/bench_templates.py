@@ -11,28 +11,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
-from uuid import uuid4
 
-
-def run_shop(package: str, cache: str, folder: Path, *arguments: str) -> str:
-    settings = {
-        "DJANGO_SETTINGS_MODULE": f"{package}.settings",
-        "MESHCACHE_CLUSTER": f"bench-{uuid4().hex[:12]}",
-        "MESHCACHE_LINGER": "0",
-        "MESHCACHE_RUNTIME_DIR": str(folder),
-        "SHOP_CACHE": cache,
-        "SHOP_FOLDER": str(folder),
-    }
-    command = [sys.executable, "-m", f"{package}.traffic", *arguments]
-    return subprocess.check_output(
-        command, cwd=Path(__file__).parent, env=os.environ | settings, text=True
-    )
+from bench_shop import count_old_pages, run_shop
 
 
 def compare(rounds: int) -> dict[str, dict]:
@@ -40,17 +23,14 @@ def compare(rounds: int) -> dict[str, dict]:
     found = {}
     with tempfile.TemporaryDirectory() as path:
         (original := Path(path, "original")).mkdir()
-        run_shop("oscar_shop", "none", original, "create")
+        run_shop("none", original, "create")
         for cache in "none", "meshcache":
             folder = Path(shutil.copytree(original, Path(path, cache)))
-            output = run_shop("oscar_templates", cache, folder, f"--rounds={rounds}")
+            output = run_shop(
+                cache, folder, f"--rounds={rounds}", package="oscar_templates"
+            )
             found[cache] = json.loads(output)
-    right = found["none"]["pages"]
-    for figures in found.values():
-        pages = figures.pop("pages")
-        figures["compared"] = sum(map(len, pages.values()))
-        old = {w: sum(map(str.__ne__, pages[w], right[w])) for w in right}
-        figures["old"] = {write: count for write, count in old.items() if count}
+    count_old_pages(found)
     return found
 
 
